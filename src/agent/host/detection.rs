@@ -27,6 +27,8 @@ use crate::sandbox::{Launcher, trial};
 
 /// Bytes that a disk with room for a trial takes.
 const ROOM: usize = 64 << 10;
+/// Files that it takes at least. A trial that has failed for want of them has just given some back.
+const FILES: u64 = 256;
 
 /// What was found out.
 #[derive(Debug)]
@@ -178,8 +180,12 @@ impl Lease {
     }
 }
 
-/// Whether a folder takes nothing now.
+/// Whether a folder takes nothing now, or only few files.
 fn is_full(folder: &Path) -> bool {
+    // Some file systems count no files: all is zero then.
+    if rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < FILES) {
+        return true;
+    }
     let file = folder.join("room");
     let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; ROOM]));
     let _ = fs::remove_file(&file);
@@ -190,6 +196,7 @@ fn is_full(folder: &Path) -> bool {
 mod tests {
     use std::fs;
     use std::fs::File;
+    use std::path::Path;
 
     use rustix::mount::{MountFlags, UnmountFlags};
 
@@ -240,33 +247,46 @@ mod tests {
         }
     }
 
+    /// Fills a disk with one large file, or with as many as it takes.
+    fn fill(folder: &Path, with_files: bool) {
+        fs::create_dir(folder).unwrap();
+        let full = if with_files {
+            (0..).map(|number| File::create(folder.join(number.to_string()))).find_map(Result::err).unwrap()
+        } else {
+            std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(folder.join("large")).unwrap()).unwrap_err()
+        };
+        assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
+    }
+
     #[tokio::test]
     async fn a_disk_that_is_full_at_the_start_weakens_no_job() {
-        let place = tempfile::tempdir().unwrap();
-        let flags = MountFlags::empty();
-        if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=4m,mode=0755").is_err() {
-            return skip("no right to mount");
+        for with_files in [false, true] {
+            let place = tempfile::tempdir().unwrap();
+            let flags = MountFlags::empty();
+            if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=4m,nr_inodes=2k,mode=0755").is_err() {
+                return skip("no right to mount");
+            }
+            let bench = Bench::within(place.path(), &[]);
+            let strongest = bench.roots.host().capabilities().clone();
+            bench.roots.host().dissolve();
+            let filler = place.path().join("filler");
+            fill(&filler, with_files);
+
+            let again = bench.again(&[]);
+            assert_eq!((again.host().capabilities(), again.uid()), (&strongest, bench.roots.uid()), "{with_files}");
+            let command = ["sh", "-c", "id -u"].map(str::to_owned).to_vec();
+            let spec = JobSpec { command, ..JobSpec::default() };
+            let refused = crate::worker::start_job(&again.lease(7), &spec).await.unwrap_err();
+            assert!(refused.to_string().to_lowercase().contains("no space left"), "{refused}");
+
+            fs::remove_dir_all(filler).unwrap();
+            let lease = again.lease(7);
+            crate::worker::start_job(&lease, &spec).await.unwrap();
+            assert_eq!(ended(&lease).await.code, 0);
+            assert!(again.host().later_detection.get().is_some_and(|detection| detection.obstacle.is_none()));
+            assert_eq!(again.host().capabilities(), &strongest);
+            drop((again, lease, bench));
+            rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();
         }
-        let bench = Bench::within(place.path(), &[]);
-        let strongest = bench.roots.host().capabilities().clone();
-        bench.roots.host().dissolve();
-        let filler = place.path().join("filler");
-        std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(&filler).unwrap()).unwrap_err();
-
-        let again = bench.again(&[]);
-        assert_eq!((again.host().capabilities(), again.uid()), (&strongest, bench.roots.uid()));
-        let command = ["sh", "-c", "id -u"].map(str::to_owned).to_vec();
-        let spec = JobSpec { command, ..JobSpec::default() };
-        let refused = crate::worker::start_job(&again.lease(7), &spec).await.unwrap_err();
-        assert!(refused.to_string().contains("no space left"), "{refused}");
-
-        fs::remove_file(filler).unwrap();
-        let lease = again.lease(7);
-        crate::worker::start_job(&lease, &spec).await.unwrap();
-        assert_eq!(ended(&lease).await.code, 0);
-        assert!(again.host().later_detection.get().is_some_and(|detection| detection.obstacle.is_none()));
-        assert_eq!(again.host().capabilities(), &strongest);
-        drop((again, lease, bench));
-        rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();
     }
 }
