@@ -299,7 +299,8 @@ mod tests {
     fn leases_of_two_clusters_lie_side_by_side_and_an_older_one_of_the_same_makes_way() {
         let folder = tempfile::tempdir().expect("a folder");
         let (here, there) = (key("a"), key("b"));
-        let store = |key: &LeaseKey| store_beside_others(folder.path(), key, KEPT, Durability::Nothing).expect("written");
+        let store =
+            |key: &LeaseKey| store_beside_others(folder.path(), key, KEPT, Durability::Nothing).expect("written");
         let count = || fs::read_dir(folder.path()).expect("there").count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
