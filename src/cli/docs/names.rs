@@ -120,7 +120,7 @@ fn every_variable_that_is_named_exists() {
 #[test]
 fn every_check_of_the_cluster_is_explained() {
     let pages = pages();
-    let page = pages.iter().find(|page| page.path == "docs/operations.md").expect("there is a page for operators");
+    let page = pages.iter().find(|page| page.path == "docs/troubleshooting.md").expect("there is a page on failures");
     let rows: Vec<&str> = page.text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let missing = remuda_server::health::cluster::names().filter(|name| !rows.contains(name));
     none(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());

@@ -1,7 +1,7 @@
 //! The checks of the cluster's health.
 //!
 //! A check fails where something does not work, or where one more failure may stop the cluster. It warns where the cluster
-//! is less safe than it could be. docs/operations.md has a row for each.
+//! is less safe than it could be. docs/troubleshooting.md has a row for each.
 //!
 //! Invariants
 //! * A check whose facts are not known is left out: it neither passes nor fails.
