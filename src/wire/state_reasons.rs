@@ -93,7 +93,7 @@ state_reasons! {
             "A cleaning step failed in every attempt."
             "`remuda worker get` names the step, `remuda returns get` shows what it reported. Fix that; the worker is tried again by itself."
         DeclaredBroken DECLARED_BROKEN
-            "The holder of the lease returned the worker as broken, or the exit status of the job said so."
+            "The worker was reported broken, by the holder of the lease or by the exit status of the job."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
         JobsFailed JOBS_FAILED
             "Too many different jobs in a row failed on the worker."
@@ -142,18 +142,18 @@ state_reasons! {
             "The worker's agent stayed away for longer than the pool's retention.lost."
             "If its host is back, register the worker under a new name."
         DoNotReuse DO_NOT_REUSE
-            "The holder of the lease returned the worker as not to be used again, or the exit status of the job said so."
+            "The worker was reported as not to be used again, by the holder of the lease or by the exit status of the job."
             "Register a new worker under a new name."
     }
     CAUSES cause Cause "of a cleaning" {
         Joined JOINED "The worker was registered." ""
         Returned RETURNED "The holder of the lease returned the worker." ""
         LeaseExpired LEASE_EXPIRED
-            "The lease ran out: it was not renewed in time, or it had lasted for lease.max of the pool, the most that renewals give."
+            "The lease expired: it was not renewed in time, or it had lasted for lease.max of the pool, the most that renewals give."
             "Check that the program that had leased the worker still ran and reached the cluster. For jobs that take longer than \
              lease.max, raise that with `remuda pool update`."
-        Drained DRAINED "The lease ended at the deadline of a drain." ""
-        Revoked REVOKED "An operator ended the lease at once." ""
+        Drained DRAINED "The job was stopped at the deadline of `remuda worker drain`." ""
+        Revoked REVOKED "An operator stopped the job at once." ""
         Rebooted REBOOTED "The worker's host was restarted." ""
         StaleReceipt STALE_RECEIPT "The worker had been checked too long ago to be leased." ""
         IdleCheck IDLE_CHECK "The worker had been free for as long as the pool's idle_check says." ""
@@ -170,7 +170,7 @@ state_reasons! {
     VERDICTS verdict Verdict "of a cleaning run" {
         Clean CLEAN "The worker was found clean and healthy." ""
         Unclean UNCLEAN
-            "A cleaning step failed, or what it was to remove was still there."
+            "The worker is not clean: a cleaning step failed, or what it was to remove was still there."
             "`remuda returns get` shows each step and what it reported."
         Unhealthy UNHEALTHY
             "The worker was clean, and a measure or a probe was not as the pool wants it."
@@ -187,7 +187,7 @@ state_reasons! {
     }
     ORDERS then Then "of where an operator sends a worker" {
         Ready READY
-            "The worker is cleaned and stays out of use."
+            "The worker is cleaned and stays cordoned."
             "Run `remuda worker uncordon` to put it back."
         Maintenance MAINTENANCE
             "The worker goes out of service."
@@ -202,12 +202,12 @@ state_reasons! {
     DECLARATIONS declaration Declaration "of what a job or its holder said about the worker" {
         DoNotReuse DO_NOT_REUSE "The worker is not to be used again: it is retired after cleaning." ""
         Broken BROKEN
-            "The worker is broken: it goes to Maintenance."
+            "The worker was reported broken: it goes to Maintenance."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
     }
     WAITS waiter_end WaiterEnd "of a waiting acquire that ended" {
         Granted GRANTED "It got a worker." ""
-        Cancelled CANCELLED "Its client gave up." ""
+        Cancelled CANCELLED "Its client stopped waiting." ""
         Dropped DROPPED "No replica confirmed for 10 seconds that its client was still waiting." ""
         Expired EXPIRED
             "No worker became free while it waited."
@@ -217,13 +217,13 @@ state_reasons! {
             "Its job key is blocked because its jobs left too many workers dirty."
             "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
     }
-    NEEDS need NeedKind "of what needs a person" {
+    NEEDS need NeedKind "of what needs attention" {
         PoolTooSmall POOL_TOO_SMALL
             "Jobs wait, and the pool has no worker to spare."
             "Add workers, or look for leases that last too long with `remuda worker list`."
         WaitsInVain WAITS_IN_VAIN
-            "Jobs wait for workers that are not in use: for one by its name or labels, or for more at once than there are."
-            "`remuda pool waiting` lists the jobs and what they want. Correct that, or start an agent whose workers fit."
+            "Jobs can never start: no worker in service has the name or labels that they want, or they want more at once than there are."
+            "`remuda jobs` lists the jobs, and `remuda jobs NAME` says why one waits. Correct what it asks for, or start an agent whose workers fit."
         AgentSilent AGENT_SILENT
             "An agent has not been heard from. Its workers are lost until it is back."
             "Look at its host. If it is gone for good, its workers are retired after the pool's retention.lost."
@@ -231,13 +231,13 @@ state_reasons! {
             "A health probe failed on so many workers that it is suspect itself. Workers are judged without it."
             "Correct the probe, then run `remuda pool resume-probe`."
         JobKeyFenced JOB_KEY_FENCED
-            "Jobs with this key left too many workers dirty, and get none any more."
+            "The job key is blocked: its jobs left too many workers dirty, and get no more."
             "Find out what they leave behind with `remuda returns list`, then run `remuda pool unfence`."
         WorkersOutOfService WORKERS_OUT_OF_SERVICE
             "Workers are in Maintenance and not tried again by themselves."
             "`remuda worker get` says why. Put their hosts right, then run `remuda worker resume`."
         WorkersHeldBack WORKERS_HELD_BACK
-            "An operator put workers aside more than a day ago."
+            "An operator cordoned workers, or sent them to Maintenance, more than a day ago."
             "If that is no longer needed, run `remuda worker uncordon` or `remuda worker resume`."
     }
 }

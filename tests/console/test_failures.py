@@ -23,7 +23,7 @@ CUT = """
 WIDE = "document.documentElement.style.setProperty('--sans', 'DejaVu Sans, Verdana, sans-serif')"
 
 
-def test_what_never_heals_by_itself_needs_a_person(cluster, console):
+def test_what_never_heals_by_itself_needs_attention(cluster, console):
     guarded = cluster.folder / "guarded"
     guarded.mkdir()
     settings = cluster.folder / "guarded.toml"

@@ -41,10 +41,10 @@ def test_every_page_stands(cluster, console, width, dark):
         assert console.run(SIDEWAYS) <= 0, name
 
 
-def test_a_job_that_waits_in_vain_is_told_until_a_worker_joins(cluster, console):
+def test_a_job_that_can_never_start_is_told_until_a_worker_joins(cluster, console):
     job = cluster.job("needs-a-gpu", "true", selector="gpu=h100")
     console.go("#/pools/default")
-    console.shows("No worker of this pool has gpu=h100")
+    console.shows("No worker of this pool has gpu=h100. Unless one joins, the job can never start.")
     cluster.agent("gpu-1", gpu="h100", os="linux")
     console.shows("Nobody waits")
     assert job.wait(30) == 0

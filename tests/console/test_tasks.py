@@ -23,7 +23,7 @@ def test_a_job_that_waits_is_helped(cluster, console):
 
 def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     workers = ["rack-7-a", "rack-7-b"]
-    cluster.agent(*workers, rack="7")
+    cluster.agent(*workers, rack="7", host="vm-7")
     for worker in workers:
         cluster.until(f"default/{worker}", "AVAILABLE")
     job = cluster.job("goes-on", "sleep", "600", selector="rack=7")
@@ -36,7 +36,7 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     console.click("button", "Find a worker, job, host or pool")
     console.type("goes-on")
     console.click("dialog a", "goes-on")
-    console.click("main a", "host 127.0.0.1")
+    console.click("main a", "host vm-7")
     console.shows("For all 2:")
     console.click("main button", "Maintenance…")
     console.shows("1 job goes on; each worker goes to Maintenance after its return.")

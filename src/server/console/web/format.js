@@ -124,14 +124,24 @@ export const ofHost = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ 
 /** Whether this is the machine itself. @param {string} host */
 export const isLoopback = (host) => /^(127\.|\[::1\]|localhost)/.test(host);
 
+/** Names that people know by other words. */
+const SAID = new Map([
+  ["declared broken", "reported broken"],
+  ["drained", "job stopped at its deadline"],
+  ["revoked", "job stopped by an operator"],
+  ["unclean", "not clean"],
+]);
+/** @param {string} name in small letters, with spaces */
+const said = (name) => SAID.get(name) ?? name;
+
 /** `Failed(ProbeFailed(db))`, as the registry names a result, as "failed: probe failed: db". @param {string} name */
 export const told = (name) =>
   name.split(/[()]+/).filter(Boolean).map((part) =>
-    /^[A-Z][a-zA-Z]+$/.test(part) ? part.replace(/(?<=[a-z])(?=[A-Z])/g, " ").toLowerCase() : part
+    /^[A-Z][a-zA-Z]+$/.test(part) ? said(part.replace(/(?<=[a-z])(?=[A-Z])/g, " ").toLowerCase()) : part
   ).join(": ");
 
 /** DISK_LOW as "disk low". @param {string | undefined} constant */
-export const words = (constant) => (constant ?? "").toLowerCase().replaceAll("_", " ");
+export const words = (constant) => said((constant ?? "").toLowerCase().replaceAll("_", " "));
 /** "Disk low". @param {string} text */
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 /** Labels as a text, in an order of its own: messages have them in any. @param {Record<string, string> | undefined} labels */

@@ -143,7 +143,7 @@ export const ORDERS = {
     not: "It is not cordoned.",
     effects: (worker) => [
       worker.cordon?.drainDeadlineMs
-        ? "The drain ends; its job goes on as if nothing had been ordered."
+        ? "Its job is not stopped, and goes on as if nothing had been ordered."
         : "It is on offer again as soon as its last check is judged anew.",
     ],
     many: () => ["All are on offer again as soon as their last check is judged anew."],
@@ -151,7 +151,7 @@ export const ORDERS = {
   },
   drain: {
     label: "Drain",
-    says: "Cordon, and end the lease at a deadline",
+    says: "Cordon, and stop the job at a deadline",
     can: inUse,
     not: "It is out of use already.",
     fields: [
@@ -263,7 +263,7 @@ export const ORDERS = {
       return [
         "It is cleaned and checked like after a job, which takes some seconds.",
         `If all is well ${well}; if not, it is back here with what was found.`,
-        falls.length || declared || fenced ? "What was held against it until then is forgotten." : "",
+        falls.length || declared || fenced ? "Its earlier failures are forgotten." : "",
       ];
     },
     many: () => [

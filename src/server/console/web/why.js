@@ -1,4 +1,4 @@
-// Why a job waits, why a worker is not on offer, and what needs a person, in sentences. Pure: what the replica said in, words
+// Why a job waits, why a worker is not on offer, and what needs attention, in sentences. Pure: what the replica said in, words
 // out.
 import { address, age, left, ofHost, plural, poolId, sentence, shortName, span, words, workerId } from "./format.js";
 import { counted, kind, some } from "./states.js";
@@ -23,11 +23,12 @@ export function whyWaits({ fits, selector, worker, count = 1, expiresAt, stuck, 
       : "This pool has no worker.";
     const few = `Only ${plural(total, "worker would fit", "workers would fit")}, and it wants ${count} at once.`;
     const joins = total ? "Unless more join" : "Unless one joins";
-    return `${total ? few : none} ${joins}, the job waits in vain for another ${rest}.`;
+    return `${total ? few : none} ${joins}, the job can never start. It waits for another ${rest}.`;
   }
   const would = plural(total, "worker would fit", "workers would fit");
   if (stuck) {
-    const back = `Unless ${count > 1 ? "more come" : "one comes"} back, the job waits in vain for another ${rest}.`;
+    const who = count > 1 ? "more come" : "one comes";
+    const back = `Unless ${who} back, the job can never start. It waits for another ${rest}.`;
     return `${would}, but ${count > 1 ? "too few are" : "none is"} in use: ${some(counts)}. ${back}`;
   }
   const next = count > 1 ? `What is free is kept for it until it has ${count}.` : "The next that is free goes to it.";
@@ -40,7 +41,7 @@ export function reason(reason, subject) {
     PROBE_FAILED: `probe ${subject} failed`,
     PROBE_UNKNOWN: `probe ${subject} could not tell`,
     CLEANING_FAILED: `step ${subject} failed`,
-    DECLARED_BROKEN: "its job declared it broken",
+    DECLARED_BROKEN: "reported broken by its job",
     JOBS_FAILED: "too many jobs in a row failed on it",
     OPERATOR: "taken out of service",
     HELD: "kept as its job left it",
@@ -69,7 +70,7 @@ const RETIRED = {
 };
 /** What follows once a worker is free. @type {Record<string, string>} */
 const THEN = {
-  READY: "stays out of use",
+  READY: "stays cordoned",
   MAINTENANCE: "goes to Maintenance",
   HELD: "is kept as it is",
   RETIRED: "is retired",
@@ -92,10 +93,9 @@ function whyBusy({ lease, cordon }, logTime) {
   if (cordon?.drainDeadlineMs) {
     const rest = until(cordon.drainDeadlineMs, logTime);
     const then = THEN[cordon.then || "READY"];
-    const text = `${held} Drained by ${by(cordon)}: the job may go on for ${
-      span(rest)
-    }, then the worker is cleaned and ${then}.`;
-    return { text, todo: "To let it go on working, end the drain.", verb: "uncordon" };
+    const stop = `Cordoned by ${by(cordon)}: the job is stopped in ${span(rest)}, unless it ends before.`;
+    const text = `${held} ${stop} Then the worker is cleaned and ${then}.`;
+    return { text, todo: "Uncordon it to let it go on working.", verb: "uncordon" };
   }
   if (cordon?.then) {
     const text = `${held} After that job it ${THEN[cordon.then]}: ordered by ${by(cordon)}.`;
@@ -154,7 +154,7 @@ export function whyWorker(worker, { logTime, lost, failures = 0 }) {
         text:
           `Its agent ${worker.agent} has been silent for ${span(age(worker.since))}. When it is back, the worker is ` +
           "cleaned and offered again.",
-        todo: `Look at the host.${lost ? ` After ${span(Number.parseFloat(lost))} the worker is given up.` : ""}`,
+        todo: `Look at the host.${lost ? ` After ${span(Number.parseFloat(lost))} the worker is retired.` : ""}`,
       };
     default:
       return { text: RETIRED[worker.retiredReason ?? ""] ?? "It is not used again." };
@@ -163,7 +163,7 @@ export function whyWorker(worker, { logTime, lost, failures = 0 }) {
 
 /** @typedef {{state: State, subject: string, text: string, href: string, link: string}} Told */
 
-/** What needs a person, in a sentence. @param {Need} need @returns {Told} */
+/** What needs attention, in a sentence. @param {Need} need @returns {Told} */
 export function told(need) {
   const { pool: name, subject = "", detail = "", worker, count = 1, since } = need;
   const pool = poolId(name);

@@ -49,7 +49,7 @@ pub static KINDS: [Kind; 15] = [
     kind(
         "LEARNER_STUCK",
         learners,
-        "A replica that joins has got no data for ten minutes.",
+        "A joining replica has received no data for ten minutes.",
         "Its log says why: `journalctl -u remuda-server`. `remuda cluster remove` ends the attempt.",
     ),
     kind(
@@ -116,7 +116,7 @@ pub static KINDS: [Kind; 15] = [
     kind(
         "REPLICA_WAITING",
         waiting,
-        "A replica runs with an empty disk, and is no member of the cluster.",
+        "A replica runs with an empty disk, and is not a member of the cluster.",
         "Run `remuda cluster add` with the address that `remuda cluster status` shows.",
     ),
 ];

@@ -70,7 +70,7 @@ function verdict(status) {
     : "All replicas are in step";
   const text = leader
     ? may
-    : "Either the others have a leader and only this one is cut off, or there is none: then leases stand still and do not run out.";
+    : "Either the others have a leader and only this one is cut off, or there is none: then leases stand still and do not expire.";
   const look = bad ? ` ${plural(bad, "check")} below ${bad === 1 ? "needs" : "need"} a look.` : "";
   const where = `term ${header.term ?? 0}, revision ${number(header.revision)}, feature level ${featureLevel}`;
   return [h("h1", {}, head), h("p", {}, text, look), h("p", { class: "dim" }, `${header.clusterId}, ${where}`)];

@@ -35,6 +35,9 @@ const SAID = {
   WORKER_MAINTAINED: "Taken out of service",
   WORKER_WITHHELD: "Stays cordoned",
   WORKER_DECLARED: "Reported by its job",
+  WORKER_FENCED: "Quarantined",
+  JOB_KEY_FENCED: "Job key blocked",
+  JOB_KEY_UNFENCED: "Job key unblocked",
   WAITER_QUEUED: "Job waits",
   WAITER_ENDED: "Wait ended",
 };

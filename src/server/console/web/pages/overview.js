@@ -1,4 +1,4 @@
-// Is the fleet well right now, what needs a person, and which pool is too small?
+// Is the fleet well right now, what needs attention, and which pool is too small?
 import { call, STALE } from "../api.js";
 import { extremes, headroom, latency, strip, tally } from "../charts.js";
 import { h, refill } from "../dom.js";
@@ -37,11 +37,11 @@ function empty() {
   return { title: "Overview", element, changed };
 }
 
-/** @param {Need[]} needs @param {number} all what needs a person, with the cluster's checks */
+/** @param {Need[]} needs @param {number} all what needs attention, with the cluster's checks */
 function headline(needs, all) {
   const pools = (/** @type {Need[]} */ some) => [...new Set(some.map((need) => poolId(need.pool)))];
   const waits = needs.filter(({ kind }) => WAITS.test(kind));
-  // Who waits for any worker at all, and in vain, is in a pool that has none.
+  // Who waits for any worker at all, and can never start, is in a pool that has none.
   const short = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
   if (!short.length) return all ? "No pool is out of workers." : "All is well.";
   const who = short.length > 3 ? `${number(short.length)} pools` : short.join(" and ");
@@ -140,7 +140,7 @@ function found(checks) {
   return { failed: of("RESULT_FAILED"), warned: of("RESULT_WARNING") };
 }
 
-/** What needs a person. */
+/** What needs attention. */
 function needsList() {
   const [heading, list] = [h("h2", {}), h("ol", { class: "needs" })];
   /** @type {ReturnType<typeof told>[]} */
@@ -158,7 +158,7 @@ function needsList() {
       h("li", {}, glyph(what), h("p", {}, h("b", {}, subject), " ", text, " ", h("a", { href }, link)))
     );
     refill(list, items);
-    heading.textContent = needs.length ? "Needs a person" : "Nothing needs a person";
+    heading.textContent = needs.length ? "Needs attention" : "Nothing needs attention";
     more.hidden = needs.length <= shown;
     more.textContent = `${needs.length - NEEDS} more`;
   };

@@ -1,4 +1,4 @@
-// Beside the workers of a pool: who waits for one, and what is held back.
+// Beside the workers of a pool: who waits for one, blocked job keys and suspended probes.
 import { copyable } from "../actions.js";
 import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
@@ -143,7 +143,7 @@ export async function queue(id) {
     ]);
     minutes = lately.minutes ?? [];
     const most = state.pools.get(pool)?.spec?.faults?.jobKeyWorkers ?? 3;
-    const none = h("p", { class: "dim" }, "Nothing is held against any job.");
+    const none = h("p", { class: "dim" }, "No job key is blocked.");
     refill(keys, h("h2", {}, "Job keys"), blocked.length ? blocked.map((key) => held(key, most)) : none);
   };
   await Promise.all([readLine(), readRest()]);

@@ -30,9 +30,9 @@ const BESIDE = new Set(["files", "temp", "ipc", "sockets"]);
 /** @type {Record<string, string>} */
 const CAUSE = {
   RETURNED: "its job returned it",
-  LEASE_EXPIRED: "its lease ran out",
-  DRAINED: "a drain ended its lease",
-  REVOKED: "an operator ended its lease",
+  LEASE_EXPIRED: "its lease expired",
+  DRAINED: "its job was stopped at a deadline",
+  REVOKED: "an operator stopped its job",
 };
 /** @type {Record<string, string>} */
 const OUTCOME = { OUTCOME_TIMED_OUT: "timed out", OUTCOME_SKIPPED: "not tried" };
@@ -132,11 +132,13 @@ function verdict(ret, pool, id) {
   const left = ret.receipt?.steps?.some((step) => Number(step.left ?? 0) > 0);
   const clean = `Taken away: ${found(ret.receipt)}.${left ? "" : " Nothing was left."}`;
   const tried = `${plural(attempts, "attempt")} in ${took}`;
+  // A worker that is clean goes to Maintenance too, if its host is not well.
+  const failed = /^(LEFTOVER|CLEANING)_/.test(ret.reason ?? "") ? "Not clean" : "Maintenance";
   /** @type {Record<string, [string, string]>} */
   const ends = {
     RESULT_ACCEPTED: [`Clean after ${took}`, clean],
     RESULT_RETIRED: [`Clean after ${took}, then retired`, clean],
-    RESULT_MAINTENANCE: [`Not accepted: ${words(ret.reason)}`, `${tried}; then it went to Maintenance.`],
+    RESULT_MAINTENANCE: [`${failed}:  ${words(ret.reason)}`, `${tried}; then it went to Maintenance.`],
     RESULT_LOST: ["The agent fell silent", `${tried}; then the worker was lost.`],
   };
   const [head, text] = ends[ret.result ?? ""] ?? [`In progress for ${took}`, `${plural(attempts, "attempt")} so far.`];

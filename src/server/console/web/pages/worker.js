@@ -53,7 +53,7 @@ const LED_TO = {
 function result({ result, reason }) {
   const to = LED_TO[result ?? ""];
   if (!to) return [glyph("CLEANING"), "In progress"];
-  if (to === "AVAILABLE") return [glyph(to), "Accepted"];
+  if (to === "AVAILABLE") return [glyph(to), "Clean"];
   return [glyph(to), `${STATES[to].word}${reason ? `: ${words(reason)}` : ""}`];
 }
 
