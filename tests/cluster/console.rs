@@ -108,7 +108,7 @@ fn a_browser_gets_the_console_and_may_look() {
 
 fn files(cluster: &Cluster) -> Result<()> {
     let page = ask(cluster, "GET /console/", "", &[])?;
-    ensure!(page.status == 200 && page.body.contains("app.js"), "{page:?}");
+    ensure!(page.status == 200 && page.body.contains("start.js"), "{page:?}");
     for header in ["default-src 'none'", "frame-ancestors 'none'", "nosniff", "no-referrer", "cache-control: no-cache"]
     {
         ensure!(page.head.contains(header), "{header}: {}", page.head);

@@ -1,5 +1,7 @@
 """The console behind proxies and beside other consoles, as companies have it."""
 
+import json
+
 from proxy import Proxy
 
 # Lists come worker by worker, as if there were thousands.
@@ -40,7 +42,10 @@ def test_several_replicas_behind_one_address(cluster, browser):
     with Proxy([cluster.at(replica) for replica in (1, 2, 3)]) as proxy:
         tab = browser.tab(proxy.address)
         tab.call("Page.addScriptToEvaluateOnNewDocument", source=SMALL_PAGES)
-        tab.go("#/pools/default").shows("4 workers")
+        # Other tests may have added workers.
+        workers = json.loads(cluster.run("worker", "list", "--pool", "default", "-o", "json"))["workers"]
+        assert len(workers) >= 4
+        tab.go("#/pools/default").shows(f"{len(workers)} workers")
         tab.close()
 
 

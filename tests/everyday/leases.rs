@@ -13,16 +13,14 @@ fn a_worker_of_another_cluster_with_the_same_name_is_left_alone() -> Result<()> 
         here.types(&format!("export REMUDA_ENDPOINTS={}; {lines}", machine.endpoints()))
     };
     let acquire = "remuda acquire --pool default/w-1 --job me --wait 30s --ttl 5m > /dev/null 2>&1";
-    for machine in [&here, &there] {
-        ensure!(on(machine, &format!("{acquire} && remuda exec w-1 -- sh -c 'pwd > where'"))?.status.success());
+    for (machine, name) in [(&here, "here"), (&there, "there")] {
+        let said = on(machine, &format!("{acquire} && remuda exec w-1 -- sh -c 'echo {name} >> where'"))?;
+        ensure!(said.status.success(), "{said:?}");
     }
     // Each command goes to the worker of the cluster that it calls, whichever lease is newer.
-    for machine in [&there, &here] {
-        let said = on(machine, "remuda exec w-1 -- sh -c 'cat where; pwd' | uniq | wc -l; remuda exec -- cat where")?;
-        ensure!(
-            said.out.starts_with("1\n/") && said.out.contains(machine.path("").to_str().context("text")?),
-            "{said:?}"
-        );
+    for (machine, name) in [(&there, "there\n"), (&here, "here\n")] {
+        let said = on(machine, "remuda exec w-1 -- cat where; remuda exec -- cat where")?;
+        ensure!(said.out == name.repeat(2), "{said:?}");
     }
     let files = "ls ~/.local/state/remuda/leases";
     let said =

@@ -60,13 +60,14 @@ async fn commands_follow_each_other_in_the_same_folders() {
 async fn one_that_comes_later_sees_those_that_run_and_outlives_them() {
     let (_rig, agent, mut client, epoch) = leased().await;
     let name = format!("sees-{}", std::process::id());
-    let first = format!("printf {name} > /proc/$$/comm; echo up; while [ ! -e go ]; do sleep 0.01; done");
+    // It starts nothing while it waits: each child has its name for a moment.
+    let first = format!("mkfifo go; printf {name} > /proc/$$/comm; echo up; read -r word < go");
     client.execute(shell(epoch, &first)).await.unwrap();
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
     read_until(&mut stream, "up").await;
     let look = format!("grep -lsx {name} /proc/[0-9]*/comm | wc -l");
     assert_eq!(run(&mut client, epoch, "look", &look).await.trim(), "1");
-    let outlives = "touch go; echo begun; while [ ! -e on ]; do sleep 0.01; done; echo still here";
+    let outlives = "echo > go; echo begun; while [ ! -e on ]; do sleep 0.01; done; echo still here";
     client.execute(script(epoch, "outlives", outlives)).await.unwrap();
     let (_, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!(exit.code, 0);
