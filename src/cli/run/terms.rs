@@ -8,7 +8,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use remuda_client::{Client, WorkerId};
+use remuda_client::{Client, Error, WorkerId};
+use remuda_wire::reasons;
 use remuda_wire::v1::{GetPoolRequest, LeaseSettings};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -72,6 +73,11 @@ impl Terms {
         match ended {
             Err(Failure::JobLost { message, reason }) => {
                 Err(Failure::JobLost { message: self.explain_end(message).await, reason })
+            }
+            // The agent may tell of the end before a renewal does.
+            Err(Failure::Call(error)) if error.is(reasons::LEASE_ENDED.name) || error.is(reasons::STALE_LEASE.name) => {
+                let message = self.explain_end(error.message().to_owned()).await;
+                Err(Error::own(error.reason(), error.code(), error.outcome(), message).into())
             }
             ended => ended,
         }
