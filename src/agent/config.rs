@@ -26,6 +26,8 @@ pub use remuda_daemon::settings::{ConfigError, Sources};
 pub mod limits {
     /// Workers of one agent: what one session may carry.
     pub const WORKERS_MAX: usize = 1_000;
+    /// Labels of a worker, as the cluster takes them.
+    pub const LABELS_MAX: usize = 64;
     /// Runs at work at once: more would only fight for the disk.
     pub const PARALLEL_CLEANS_MAX: u64 = 256;
     /// Endpoints: a cluster has at most nine replicas.
@@ -210,7 +212,7 @@ const KEYS: &[Key] = &[
     Key::optional("workers", Form::Tables, "Workers of this host, one table each. There must be at least one."),
     Key::required("workers.pool", ID, "Id of the worker's pool."),
     Key::required("workers.name", ID, "Name of the worker, unique among this agent's workers."),
-    Key::optional("workers.labels", Form::Table, "Labels by which acquires select workers, such as os = \"linux\"."),
+    Key::optional("workers.labels", Form::Table, "Labels by which acquires select workers, such as gpu = \"a100\". host, os and arch are set by default."),
     Key::optional(
         "workers.annotations",
         Form::Table,
@@ -372,6 +374,20 @@ impl AgentConfig {
         config.endpoints = config.endpoints.iter().map(|endpoint| as_url(endpoint)).collect();
         settings.judge(config.rules())?;
         Ok(config)
+    }
+
+    /// Gives each worker the labels `host`, `os` and `arch`, unless it has them, or has no room for more.
+    pub(crate) fn label_workers(&mut self, host: &str) {
+        // The whole name is too long for a label on some clouds.
+        let host = [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));
+        let own = [("host", host), ("os", Some(std::env::consts::OS)), ("arch", Some(std::env::consts::ARCH))];
+        for worker in &mut self.workers {
+            for (key, value) in own {
+                if let Some(value) = value.filter(|_| worker.labels.len() < limits::LABELS_MAX) {
+                    worker.labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+                }
+            }
+        }
     }
 
     /// Whether a port at this address takes TLS only.

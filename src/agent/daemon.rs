@@ -71,7 +71,8 @@ mod limits {
 ///
 /// # Errors
 /// The state folder is in use or damaged, the host cannot be used, or a listener cannot be bound.
-pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
+pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
+    config.label_workers(&rustix::system::uname().nodename().to_string_lossy());
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
     let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();

@@ -82,6 +82,7 @@ pub struct Execution {
     give_up: Duration,
     merge_output: bool,
     terminal: Option<TerminalSize>,
+    folder: String,
 }
 
 /// Where the agent is; nowhere while it is silent.
@@ -112,6 +113,7 @@ impl Client {
             give_up: OUT_OF_REACH,
             merge_output: false,
             terminal: None,
+            folder: String::new(),
         })
     }
 
@@ -139,6 +141,12 @@ impl Execution {
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
         Self { terminal: Some(size(rows, columns)), ..self }
+    }
+
+    /// Has the command begin in this folder, a path from the working folder on. An agent that copies no files passes over it.
+    #[must_use]
+    pub fn in_folder(self, folder: impl Into<String>) -> Self {
+        Self { folder: folder.into(), ..self }
     }
 
     /// Waits for so long for an agent that is not reachable, instead of [`OUT_OF_REACH`].
@@ -182,12 +190,12 @@ impl Execution {
     }
 
     /// Has the agent itself copy files, in place of running a command: they are written to standard input, or arrive as standard
-    /// output, as a stream of `CopyPart`. Only for a command with an id. False: an older agent, which does nothing then.
+    /// output, as a stream of `CopyPart` or `ProjectPart`. Only for a command with an id. False: an older agent, which does nothing then.
     ///
     /// # Errors
     /// The refusal of the agent, or that it was not reachable.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
-        let input = matches!(copy.direction, Some(Direction::Receive(_)));
+        let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
         let request = ExecuteRequest { command: none(), copy: Some(copy), input, ..self.request() };
         Ok(self.execute(request).await?.copies)
     }
@@ -195,7 +203,7 @@ impl Execution {
     fn request(&self) -> ExecuteRequest {
         let (lease, execution) = self.subject();
         let (merge_output, terminal) = (self.merge_output, self.terminal);
-        ExecuteRequest { lease, execution, merge_output, terminal, ..Default::default() }
+        ExecuteRequest { lease, execution, merge_output, terminal, folder: self.folder.clone(), ..Default::default() }
     }
 
     async fn execute(&self, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {

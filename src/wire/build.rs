@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/log.proto",
         "remuda/agent/v1/execution.proto",
         "remuda/agent/v1/copy.proto",
+        "remuda/agent/v1/project.proto",
     ];
     let peers = ["remuda/raft/v1/raft.proto"];
     println!("cargo:rerun-if-changed={}", root.display());

@@ -106,6 +106,8 @@ pub struct JobSpec {
     pub command: Vec<String>,
     /// What the agent's helper does in place of running a command; the words are then written by `transfer::to_text`.
     pub helper: Option<HelperWork>,
+    /// Where it begins, from the working folder on.
+    pub folder: String,
     /// Environment beside what every job has; what the agent alone sets is passed over in it.
     pub env: BTreeMap<String, String>,
     /// Whether input will be written; else it is empty.

@@ -193,7 +193,7 @@ pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containmen
         merge_output: job.merge_output,
         terminal: job.terminal,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_BYTES) } else { output_bytes },
-        work: ways.work,
+        work: if job.folder.is_empty() { ways.work } else { ways.work.join(&job.folder) },
         folders,
         group: lease.group().map(|group| group.path().to_path_buf()),
         containment,
@@ -227,6 +227,12 @@ fn environment(
     .into();
     for (name, folder) in XDG {
         env.insert(name.to_owned(), text(&ways.home.join(folder))?);
+    }
+    if job.terminal.is_some() {
+        // The usual prompt has the user, the host and the path, and says nothing of the worker. Bash reads its settings after PS1.
+        let worker = roots.worker().rsplit('/').next().unwrap_or_default();
+        env.insert("PS1".to_owned(), format!("{worker}$ "));
+        env.insert("PROMPT_COMMAND".to_owned(), format!("PS1='{worker}:\\W\\$ '; unset PROMPT_COMMAND"));
     }
     let given = roots.host().job_defaults().env(roots.worker()).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));

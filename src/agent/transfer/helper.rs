@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Report, Sender, Target, limits, pattern, receive};
+use super::{Report, Sender, Target, limits, pattern, project, receive};
 
 /// Which way files are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,10 @@ pub enum Task {
         /// Only into a folder.
         into_folder: bool,
     },
+    /// To the worker: a project.
+    Project,
+    /// From the worker: what a job has made.
+    Results,
 }
 
 /// Writes bytes as text, so that they can be a word of a command in JSON.
@@ -61,6 +65,8 @@ pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let done = match task {
         Task::Send => send(paths, &mut report),
         Task::Receive { into_folder } => take(paths, into_folder, &mut report),
+        Task::Project => take_project(),
+        Task::Results => output().and_then(|to| project::send_results(&here(), paths, to, &mut report)),
     };
     if let Err(error) = &done
         && error.kind() != ErrorKind::BrokenPipe
@@ -71,9 +77,7 @@ pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
 }
 
 fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
-    let stdout = rustix::stdio::stdout();
-    widen(stdout);
-    let mut sender = Sender::new(std::fs::File::from(stdout.try_clone_to_owned()?), report);
+    let mut sender = Sender::new(output()?, report);
     for path in paths {
         let path = at_home(path);
         let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand(&path) };
@@ -91,6 +95,25 @@ fn take(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Resul
     // All files here are the job's in any case.
     let target = Target { path, into_folder, confined: false };
     receive(&target, BufReader::with_capacity(limits::DATA, input), report)
+}
+
+fn take_project() -> io::Result<()> {
+    let input = Input { stopped: stopped()? };
+    widen(rustix::stdio::stdin());
+    project::receive(&here(), input, output()?)
+}
+
+/// Where the job that this process works for has its project.
+fn here() -> project::Place {
+    let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
+    project::Place { folder: ".".into(), list: at_home(OsStr::new("~/.cache/remuda/project")), lease }
+}
+
+/// Standard output, without a buffer for lines.
+fn output() -> io::Result<std::fs::File> {
+    let stdout = rustix::stdio::stdout();
+    widen(stdout);
+    Ok(stdout.try_clone_to_owned()?.into())
 }
 
 /// `~` is the job's own folder, as for a shell.

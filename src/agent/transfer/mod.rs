@@ -28,6 +28,7 @@ mod helper;
 mod parts;
 mod pattern;
 mod place;
+pub mod project;
 mod receive;
 mod send;
 mod stage;
@@ -121,6 +122,11 @@ fn other(path: &Path, what: &str) -> io::Error {
 
 fn path_of(bytes: Vec<u8>) -> PathBuf {
     OsString::from_vec(bytes).into()
+}
+
+/// Whether a path stays below the folder that it begins in, as far as its text says: names with one `/` between them.
+pub fn is_below(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').all(|name| is_plain(OsStr::from_bytes(name)))
 }
 
 fn is_plain(name: &OsStr) -> bool {

@@ -4,7 +4,7 @@
 
 use std::io::{self, BufRead, ErrorKind};
 
-use prost::Message as _;
+use prost::Message;
 use remuda_wire::agent::v1::CopyPart;
 use remuda_wire::agent::v1::copy_part::Part;
 
@@ -28,19 +28,10 @@ impl<R: BufRead> PartReader<R> {
         Self { from, bytes: Vec::new() }
     }
 
-    /// The next part that is known.
+    /// The next part of a copy that is known.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
-            let length = self.length()?;
-            if length > limits::PART {
-                return Err(io::Error::new(ErrorKind::InvalidData, "this is no copy: a part of it is too long"));
-            }
-            self.bytes.resize(length, 0);
-            self.from.read_exact(&mut self.bytes).map_err(cut)?;
-            let part = CopyPart::decode(&self.bytes[..]);
-            let part =
-                part.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {error}")));
-            match part?.part {
+            match self.message::<CopyPart>()?.part {
                 Some(Part::Done(done)) => {
                     // Who sends is to see its own end before that of the copy.
                     io::copy(&mut self.from, &mut io::sink())?;
@@ -50,6 +41,18 @@ impl<R: BufRead> PartReader<R> {
                 None => {}
             }
         }
+    }
+
+    /// The next message of any stream in this form.
+    pub(super) fn message<M: Message + Default>(&mut self) -> io::Result<M> {
+        let length = self.length()?;
+        if length > limits::PART {
+            return Err(io::Error::new(ErrorKind::InvalidData, "this is no copy: a part of it is too long"));
+        }
+        self.bytes.resize(length, 0);
+        self.from.read_exact(&mut self.bytes).map_err(cut)?;
+        let message = M::decode(&self.bytes[..]);
+        message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {error}")))
     }
 
     fn length(&mut self) -> io::Result<usize> {

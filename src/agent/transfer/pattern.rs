@@ -1,11 +1,15 @@
-//! Patterns for names of files, as shells have them: `*`, `?` and `[..]`.
+//! Patterns for names of files, as shells have them: `*`, `?`, `[..]`, and `**` for any number of folders.
 //!
-//! Never here: `**`, braces.
+//! Never here: braces.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
+
+/// Stands for any number of folders.
+const DEEP: &str = "**";
 
 /// The files that a pattern stands for, sorted; none if there is none, or if it is no pattern.
 pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
@@ -13,8 +17,11 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
         return Vec::new();
     }
     let mut found = vec![PathBuf::new()];
-    for part in pattern.components() {
+    let mut parts = pattern.components().peekable();
+    while let Some(part) = parts.next() {
         found = match part {
+            // At the end it is `*`: a folder is taken with all that is in it.
+            Component::Normal(name) if name == DEEP && parts.peek().is_some() => with_folders_below(found),
             Component::Normal(name) if is_pattern(name) => {
                 found.iter().flat_map(|above| matching(above, name)).collect()
             }
@@ -23,6 +30,34 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
     }
     found.retain(|path| path.symlink_metadata().is_ok());
     found
+}
+
+/// Whether a path is one that the pattern stands for, or lies below such a one. A name in a pattern also stands for itself.
+pub(super) fn covers(pattern: &Path, path: &Path) -> bool {
+    let names: Vec<&OsStr> = path.iter().collect();
+    // How many names the pattern may have stood for so far.
+    let mut taken = BTreeSet::from([0]);
+    for part in pattern {
+        let fits = |name: &&OsStr| part == *name || matches(part.as_bytes(), name.as_bytes());
+        taken = match taken.first() {
+            Some(least) if part == DEEP => (*least..=names.len()).collect(),
+            _ => taken.into_iter().filter(|at| names.get(*at).is_some_and(fits)).map(|at| at + 1).collect(),
+        };
+    }
+    !taken.is_empty()
+}
+
+/// These folders and all below them, but for hidden ones and links, as in a shell.
+fn with_folders_below(mut open: Vec<PathBuf>) -> Vec<PathBuf> {
+    let mut found = BTreeSet::new();
+    while let Some(folder) = open.pop() {
+        if !found.contains(&folder) {
+            let is_folder = |path: &PathBuf| path.symlink_metadata().is_ok_and(|found| found.is_dir());
+            open.extend(matching(&folder, OsStr::new("*")).into_iter().filter(is_folder));
+            found.insert(folder);
+        }
+    }
+    found.into_iter().collect()
 }
 
 fn is_pattern(name: &OsStr) -> bool {
@@ -34,7 +69,9 @@ fn matching(folder: &Path, pattern: &OsStr) -> Vec<PathBuf> {
     let mut names: Vec<OsString> =
         fs::read_dir(listed).into_iter().flatten().flatten().map(|e| e.file_name()).collect();
     let hidden = pattern.as_bytes().first() == Some(&b'.');
-    names.retain(|name| (hidden || name.as_bytes()[0] != b'.') && matches(pattern.as_bytes(), name.as_bytes()));
+    let fits = |name: &[u8]| (hidden || name[0] != b'.') && matches(pattern.as_bytes(), name);
+    // Folders such as `[id]` are named by what looks like a pattern.
+    names.retain(|name| name == pattern || fits(name.as_bytes()));
     names.sort();
     names.into_iter().map(|name| folder.join(name)).collect()
 }
@@ -150,5 +187,20 @@ mod tests {
         assert_eq!(names("*.xml"), ["a.xml", "b.xml"].map(PathBuf::from));
         assert_eq!(names(".*/?"), [PathBuf::from(".c.xml/x")]);
         assert!(names("*/none").is_empty());
+        assert_eq!(names("**/x"), ["a.xml/x", "b.xml/x"].map(PathBuf::from));
+    }
+
+    #[test]
+    fn a_pattern_covers_its_files_and_what_is_in_them() {
+        for (pattern, yes, no) in [
+            ("out", "out/a/b", "outer"),
+            ("*.xml", "a.xml", "d/a.xml"),
+            ("**/*.xml", "a.xml", "a/b/c.txt"),
+            ("a/**/r/*", "a/1/2/r/x", "b/r/x"),
+            ("[id]/x", "[id]/x", "[id]"),
+        ] {
+            assert!(covers(Path::new(pattern), Path::new(yes)), "{pattern} {yes}");
+            assert!(!covers(Path::new(pattern), Path::new(no)), "{pattern} {no}");
+        }
     }
 }

@@ -53,7 +53,7 @@ impl Drop for Stage {
 }
 
 /// Lets the owner remove what is in folders that are closed.
-fn open_all(folder: &Path) {
+pub(super) fn open_all(folder: &Path) {
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));

@@ -75,6 +75,8 @@ mod limits {
     pub(super) const PARTS: usize = 4;
     /// Bytes of a command with its environment: what the system takes is about 2 MiB.
     pub(super) const COMMAND: usize = 1 << 20;
+    /// Bytes of a path, as the kernel has them.
+    pub(super) const PATH: usize = 4096;
     /// Bytes of one piece of input.
     pub(super) const INPUT: usize = 1 << 20;
 }
@@ -215,6 +217,7 @@ impl Executions {
             job: assigned.job_id,
             command,
             helper,
+            folder: request.folder,
             env: request.env.into_iter().collect(),
             input: request.input,
             merge_output: request.merge_output,
@@ -396,6 +399,8 @@ fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
             let task = Task::Receive { into_folder: files.into_folder };
             (texts(std::slice::from_ref(&files.path)), Some(HelperWork::Copy(task)))
         }
+        Some(Direction::Project(_)) => (Vec::new(), Some(HelperWork::Copy(Task::Project))),
+        Some(Direction::Results(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Results))),
         None if !request.command_bytes.is_empty() => (texts(&request.command_bytes), Some(HelperWork::Command)),
         None => (request.command.clone(), None),
     }
@@ -463,6 +468,10 @@ fn digest(request: &ExecuteRequest) -> String {
         part(&copy.encode_to_vec());
     }
     request.command_bytes.iter().for_each(|word| part(word));
+    if !request.folder.is_empty() {
+        part(b"folder");
+        part(request.folder.as_bytes());
+    }
     hash.finalize().to_hex().to_string()
 }
 

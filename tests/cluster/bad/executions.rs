@@ -52,7 +52,9 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
                 "INVALID_FIELD",
                 &["terminal"],
                 &[("terminal.rows", 24.into()), ("terminal.columns", 80.into())],
-            ),
+            )
+            .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long(4097)])
+            .copies(),
         call("AttachExecution", json!({}))
             .refused("EXECUTION_NOT_FOUND", &without)
             .any("stdout_offset", "beyond the end it waits for what comes")
@@ -77,6 +79,17 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
 }
 
 impl Method {
+    /// The rows of what Execute does in place of running a command. The base has no id, which a copy needs.
+    fn copies(self) -> Self {
+        let (none, zero, above) = (bytes(b""), bytes(b"a\0"), bytes(b"a/../.."));
+        self.bad("command_bytes", [json!([none]), json!([zero])])
+            .bad_alone("copy.send.paths", &["copy.send.paths", "copy"], [json!([zero])])
+            .bad_alone("copy.receive.path", &["copy.receive.path", "copy"], [zero.clone()])
+            .bad_alone("copy.receive.into_folder", &["copy.receive.path", "copy"], [true.into()])
+            .bad_alone("copy.project", &["copy"], [json!({})])
+            .bad_alone("copy.results.paths", &["copy.results.paths", "copy"], [json!([zero]), json!([above])])
+    }
+
     /// The rows of the `LeaseProof` in this field.
     fn proof(self, field: &str, world: &World) -> Self {
         let (held, ended) = (&world.held, &world.ended);

@@ -13,6 +13,7 @@ use tonic::Status;
 use super::limits;
 use super::refusal::invalid;
 use crate::supervisor;
+use crate::transfer::is_below;
 
 const SIGPIPE: i32 = rustix::process::Signal::PIPE.as_raw();
 
@@ -75,11 +76,15 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
     let paths = match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => &files.paths[..],
         Some(Direction::Receive(files)) => std::slice::from_ref(&files.path),
-        None => &[],
+        Some(Direction::Results(files)) => &files.paths[..],
+        Some(Direction::Project(_)) | None => &[],
     };
     let bytes: usize = request.command_bytes.iter().chain(paths).map(Vec::len).sum();
     if request.command.iter().map(String::len).sum::<usize>() + bytes + env > limits::COMMAND {
         wrong.push(("command", format!("must have at most {} bytes, the environment included", limits::COMMAND)));
+    }
+    if !request.folder.is_empty() && (request.folder.len() > limits::PATH || !is_below(request.folder.as_bytes())) {
+        wrong.push(("folder", "must be a path from the working folder on, without `..`".to_owned()));
     }
     if let Some(size) = request.terminal {
         judge_size(size, ["terminal.rows", "terminal.columns"], &mut wrong);
@@ -96,6 +101,7 @@ fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
     if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
         wrong.push(("command_bytes", "must name a program, without zero bytes".to_owned()));
     }
+    let is_result = |path: &[u8]| path.is_empty() || is_below(path);
     let Some(copy) = &request.copy else { return };
     match &copy.direction {
         None => wrong.push(("copy", "must have a direction".to_owned())),
@@ -105,7 +111,10 @@ fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
         Some(Direction::Receive(files)) if files.path.is_empty() || is_bad(&files.path) => {
             wrong.push(("copy.receive.path", "must be a path without zero bytes".to_owned()));
         }
-        Some(Direction::Receive(_)) if !request.input => {
+        Some(Direction::Results(files)) if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) => {
+            wrong.push(("copy.results.paths", "must have paths from the working folder on, without `..`".to_owned()));
+        }
+        Some(Direction::Receive(_) | Direction::Project(_)) if !request.input => {
             wrong.push(("input", "must be set, for the files to come".to_owned()));
         }
         Some(_) => {}

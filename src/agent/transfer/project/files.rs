@@ -1,0 +1,223 @@
+//! Files below a folder, as both sides look at them, read them and write them: without following a link on the way.
+//!
+//! Never here: what is done with them.
+
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read as _, Write};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use remuda_wire::agent::v1::project_part::Part;
+use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
+use rustix::fs::{FileType, OFlags};
+
+use super::{PATH_MAX, bad};
+use super::index::{Hash, hash_of};
+use super::stream::Writer;
+use crate::transfer::{at, is_below, limits, stage};
+
+/// A path as the exchange has it.
+pub(super) fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// The folder that a path is in; none at the top.
+pub(super) fn above(path: &[u8]) -> Option<&[u8]> {
+    path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
+}
+
+/// The kind of a file that the other side has named.
+pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
+    let kind = FileType::from_raw_mode(file.mode);
+    let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
+    let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
+    if is_known && is_path { Ok(kind) } else { Err(bad("a file has no proper path or kind")) }
+}
+
+/// Kind and permissions, as far as they mean something. None for what is no file, link or folder.
+pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
+    match FileType::from_raw_mode(found.mode()) {
+        FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | found.mode() & 0o777),
+        kind @ (FileType::Symlink | FileType::Directory) => Some(kind.as_raw_mode()),
+        _ => None,
+    }
+}
+
+/// A folder, with those below it that were found to be folders and no links.
+#[derive(Debug)]
+pub(super) struct Tree {
+    top: PathBuf,
+    folders: HashSet<Vec<u8>>,
+}
+
+impl Tree {
+    pub(super) fn new(top: &Path) -> Self {
+        Self { top: top.to_owned(), folders: HashSet::new() }
+    }
+
+    pub(super) fn path(&self, path: &[u8]) -> PathBuf {
+        self.top.join(as_path(path))
+    }
+
+    /// What is at a path; none where nothing is, or the way there is not of folders alone.
+    pub(super) fn look(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
+        if let Some(folder) = above(path)
+            && !self.folders.contains(folder)
+        {
+            if !self.look(folder)?.is_some_and(|found| found.is_dir()) {
+                return Ok(None);
+            }
+            self.folders.insert(folder.to_vec());
+        }
+        match fs::symlink_metadata(self.path(path)) {
+            Ok(found) => Ok(Some(found)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(at(as_path(path), &error)),
+        }
+    }
+
+    /// Makes a folder and those above it. `in_the_way` gets what is there in place of one.
+    pub(super) fn make_folder(
+        &mut self,
+        folder: &[u8],
+        in_the_way: &impl Fn(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.folders.contains(folder) {
+            return Ok(());
+        }
+        if let Some(above) = above(folder) {
+            self.make_folder(above, in_the_way)?;
+        }
+        let path = self.path(folder);
+        let made = match fs::symlink_metadata(&path) {
+            Ok(found) if found.is_dir() => Ok(()),
+            Ok(_) => in_the_way(&path).and_then(|()| fs::create_dir(&path)),
+            Err(_) => fs::create_dir(&path),
+        };
+        made.map_err(|error| at(as_path(folder), &error))?;
+        self.folders.insert(folder.to_vec());
+        Ok(())
+    }
+
+    /// A folder may have gone, and something else have taken its place.
+    pub(super) fn forget_folders(&mut self) {
+        self.folders.clear();
+    }
+}
+
+/// Gives the content of a file to `take`, piece by piece; that of a link is where it leads. The inner error is the file's.
+fn read(
+    path: &Path,
+    found: &Metadata,
+    mut take: impl FnMut(Vec<u8>) -> io::Result<()>,
+) -> io::Result<io::Result<()>> {
+    if found.is_symlink() {
+        return match fs::read_link(path) {
+            Ok(target) => take(target.into_os_string().into_encoded_bytes()).map(Ok),
+            Err(error) => Ok(Err(error)),
+        };
+    }
+    if !found.is_file() {
+        return Ok(Ok(()));
+    }
+    // One that has become a pipe since must not be waited for.
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
+        Ok(file) => file,
+        Err(error) => return Ok(Err(error)),
+    };
+    // No more than it had, so that a log which grows for ever comes to an end.
+    let mut left = found.len();
+    while left > 0 {
+        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::DATA)];
+        match file.read(&mut data) {
+            Ok(0) => break,
+            Ok(length) => {
+                left -= length as u64;
+                data.truncate(length);
+                take(data)?;
+            }
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// The hash of a file's content.
+pub(super) fn hash(path: &Path, found: &Metadata) -> io::Result<Hash> {
+    let mut hasher = blake3::Hasher::new();
+    read(path, found, |data| hasher.write_all(&data))??;
+    Ok(hash_of(&hasher))
+}
+
+/// Sends a file with its content, and tells `sent` of each piece. The inner error is the file's.
+pub(super) fn send(
+    to: &mut Writer<impl Write>,
+    file: ProjectFile,
+    (path, found): (&Path, &Metadata),
+    mut sent: impl FnMut(&[u8]),
+) -> io::Result<io::Result<()>> {
+    to.add(Part::File(file))?;
+    let read = read(path, found, |data| {
+        sent(&data);
+        to.add(Part::Data(data))
+    })?;
+    to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
+    Ok(read)
+}
+
+/// A new file that is being written. Pieces of nothing but zeros become holes, so that a sparse image stays small.
+pub(super) struct NewFile {
+    pub(super) file: File,
+    length: u64,
+    ends_in_hole: bool,
+}
+
+impl NewFile {
+    pub(super) fn create(path: &Path, mode: u32) -> io::Result<Self> {
+        let file = OpenOptions::new().write(true).create_new(true).mode(mode & 0o777).open(path)?;
+        Ok(Self { file, length: 0, ends_in_hole: false })
+    }
+
+    pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
+        static ZEROS: [u8; limits::DATA] = [0; limits::DATA];
+        self.ends_in_hole = *data == ZEROS;
+        if !self.ends_in_hole {
+            self.file.write_all_at(data, self.length)?;
+        }
+        self.length += data.len() as u64;
+        Ok(())
+    }
+
+    pub(super) fn end(&self) -> io::Result<()> {
+        if self.ends_in_hole { self.file.set_len(self.length) } else { Ok(()) }
+    }
+}
+
+/// Lets a folder's owner read and change it.
+pub(super) fn open_up(folder: &Path) {
+    if let Ok(found) = fs::symlink_metadata(folder)
+        && found.is_dir()
+        && found.mode() & 0o700 != 0o700
+    {
+        // Where that fails, what it was for fails as well.
+        let _ = fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
+    }
+}
+
+/// Removes whatever is at a path.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
+            stage::open_all(path);
+            fs::remove_dir_all(path)
+        }),
+        Ok(_) => fs::remove_file(path),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,176 @@
+//! The worker's side of a sync: it says what it has, and writes what comes.
+//!
+//! Invariants
+//! * The list is written last. After a sync that was broken off, the next one finds other stamps, and compares contents.
+//! * All files of one sync have the same time, so that the order of their arrival makes no build tool do anything.
+//!
+//! Never here: becoming the job's user, entering its view.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::SystemTime;
+
+use remuda_wire::agent::v1::project_part::Part;
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
+use rustix::fs::{FileType, FlockOperation};
+
+use super::files::{self, NewFile, Tree, above, as_path};
+use super::index::{Index, Key, Known, Stamp, hash_of};
+use super::stream::{Reader, Writer};
+use super::{FILES_MAX, Place, bad, groups, sweep};
+use crate::transfer::{at, is_below};
+
+/// Makes the working folder equal to the project that comes.
+pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Write) -> io::Result<()> {
+    let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
+    let Part::Offer(offer) = from.next()? else { return Err(bad("no offer")) };
+    let key = Key::try_from(offer.key).map_err(|_| bad("no key"))?;
+    // One sync at a time, where the file system has locks.
+    let folder = File::open(&place.folder)?;
+    let _ = rustix::fs::flock(&folder, FlockOperation::LockExclusive);
+    let index = Index::load(&place.list, &key);
+    if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
+        return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
+    }
+    let mut arrival = Arrival { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+    let there = arrival.look(index);
+    let count = groups::count_for(there.len());
+    to.say(Part::Summary(ProjectSummary { digests: groups::digests(&there, count) }))?;
+    let ignored = loop {
+        match from.next()? {
+            Part::Query(query) => {
+                let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
+                let mut files = there.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
+                files.try_for_each(|file| to.add(Part::File(file.clone())))?;
+                to.say(Part::Done(ProjectDone::default()))?;
+            }
+            Part::Removed(path) if is_below(&path) => arrival.remove(&path)?,
+            Part::File(file) if arrival.files.len() <= FILES_MAX => arrival.write(file, &mut from)?,
+            Part::Done(ignored) => break ignored,
+            _ => return Err(bad("a part is out of place")),
+        }
+    };
+    sweep::sweep(&place.folder, &arrival.files, &ignored)?;
+    let mut index = Index { id: offer.id, lease: place.lease, files: arrival.files };
+    // The job begins after this, and nothing else writes here.
+    index.settle(SystemTime::now());
+    // Without it all is sent again next time. A job may have put anything in its way.
+    let _ = index.save(&place.list, &key);
+    Ok(())
+}
+
+/// The project while it arrives.
+struct Arrival {
+    tree: Tree,
+    files: HashMap<Vec<u8>, Known>,
+    /// What new files get as that of their last write.
+    time: SystemTime,
+}
+
+impl Arrival {
+    /// The files of the list that are still there, as they are. One that cannot be read is as good as gone.
+    fn look(&mut self, index: Index) -> Vec<ProjectFile> {
+        let mut there = Vec::with_capacity(index.files.len());
+        self.files.reserve(index.files.len());
+        for (path, known) in index.files {
+            let Ok(Some(found)) = self.tree.look(&path) else { continue };
+            let Some(mode) = files::mode_of(&found) else { continue };
+            let Ok(known) = Known::or_read(Some(&known), &self.tree.path(&path), &found, self.time) else { continue };
+            self.files.insert(path.clone(), known);
+            there.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
+        }
+        there
+    }
+
+    /// Does something in the folder of a path. A job may have closed that, and those above it.
+    fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
+        match work(&mut self.tree) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                let folders: Vec<_> = std::iter::successors(above(path), |folder| above(folder)).collect();
+                files::open_up(&self.tree.path(b""));
+                for folder in folders.into_iter().rev() {
+                    if self.tree.look(folder).is_ok_and(|found| found.is_some()) {
+                        files::open_up(&self.tree.path(folder));
+                    }
+                }
+                work(&mut self.tree)
+            }
+            done => done,
+        }
+    }
+
+    fn remove(&mut self, path: &[u8]) -> io::Result<()> {
+        self.files.remove(path);
+        self.with_access(path, |tree| match tree.look(path)? {
+            // A folder may have what git ignores. The sweep decides.
+            Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| at(as_path(path), &e)),
+            _ => Ok(()),
+        })
+    }
+
+    /// Makes something at a path, in place of whatever is there or on the way there.
+    fn make<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
+        self.with_access(path, |tree| {
+            if let Some(folder) = above(path) {
+                tree.make_folder(folder, &files::remove)?;
+            }
+            let place = tree.path(path);
+            let made = match make(&place) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                    if fs::symlink_metadata(&place).is_ok_and(|found| found.is_dir()) {
+                        tree.forget_folders();
+                    }
+                    // Never written over: it may be running, or have another name in a cache.
+                    files::remove(&place).and_then(|()| make(&place))
+                }
+                made => made,
+            };
+            made.map_err(|error| at(as_path(path), &error))
+        })
+    }
+
+    fn write(&mut self, file: ProjectFile, from: &mut Reader<impl Read>) -> io::Result<()> {
+        let (kind, path, mut hasher) = (files::kind_of(&file)?, &file.path, blake3::Hasher::new());
+        let written = if kind == FileType::RegularFile {
+            self.write_content(&file, from, &mut hasher)?
+        } else {
+            let Some(target) = from.link()? else { return self.remove(path) };
+            hasher.update(&target);
+            if kind == FileType::Symlink {
+                self.make(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
+            } else {
+                self.with_access(path, |tree| tree.make_folder(path, &files::remove))?;
+            }
+            self.tree.look(path)?
+        };
+        let Some(found) = written else { return self.remove(path) };
+        self.files.insert(file.path, Known { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
+        Ok(())
+    }
+
+    /// Writes an ordinary file, and gives what it is afterwards; none if it was cut.
+    fn write_content(
+        &mut self,
+        file: &ProjectFile,
+        from: &mut Reader<impl Read>,
+        hasher: &mut blake3::Hasher,
+    ) -> io::Result<Option<Metadata>> {
+        let mut new = self.make(&file.path, |place| NewFile::create(place, file.mode))?;
+        let named = |error: io::Error| at(as_path(&file.path), &error);
+        let is_whole = from.content(|data| {
+            hasher.update(data);
+            new.write(data).map_err(named)
+        })?;
+        let finish = || {
+            new.end()?;
+            // Whatever the umask.
+            new.file.set_permissions(fs::Permissions::from_mode(file.mode & 0o777))?;
+            new.file.set_modified(self.time)?;
+            new.file.metadata()
+        };
+        Ok(Some(finish().map_err(named)?).filter(|_| is_whole))
+    }
+}

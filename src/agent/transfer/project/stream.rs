@@ -1,0 +1,83 @@
+//! The two streams of the exchange: parts, compressed with zstd.
+//!
+//! Never here: what the parts mean.
+
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+use prost::Message as _;
+use remuda_wire::agent::v1::ProjectPart;
+use remuda_wire::agent::v1::project_part::Part;
+
+use super::{PATH_MAX, bad};
+use crate::transfer::limits;
+use crate::transfer::parts::PartReader;
+
+/// zstd's own default: faster than most disks and networks.
+const LEVEL: i32 = 3;
+
+/// Writes parts.
+pub(super) struct Writer<W: Write> {
+    to: zstd::Encoder<'static, BufWriter<W>>,
+    bytes: Vec<u8>,
+}
+
+impl<W: Write> Writer<W> {
+    pub(super) fn new(to: W) -> io::Result<Self> {
+        Ok(Self { to: zstd::Encoder::new(BufWriter::with_capacity(limits::PIECE, to), LEVEL)?, bytes: Vec::new() })
+    }
+
+    pub(super) fn add(&mut self, part: Part) -> io::Result<()> {
+        self.bytes.clear();
+        ProjectPart { part: Some(part) }.encode_length_delimited(&mut self.bytes)?;
+        self.to.write_all(&self.bytes)
+    }
+
+    /// Adds a part that the other side waits for.
+    pub(super) fn say(&mut self, part: Part) -> io::Result<()> {
+        self.add(part)?;
+        self.to.flush()
+    }
+}
+
+/// Reads parts.
+pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
+
+impl<R: Read> Reader<R> {
+    pub(super) fn new(from: R) -> io::Result<Self> {
+        Ok(Self(PartReader::new(BufReader::with_capacity(limits::DATA, zstd::Decoder::new(from)?))))
+    }
+
+    /// The next part that is known.
+    pub(super) fn next(&mut self) -> io::Result<Part> {
+        loop {
+            let message = self.0.message::<ProjectPart>().map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the exchange of files was cut short"),
+                _ => error,
+            })?;
+            if let Some(part) = message.part {
+                return Ok(part);
+            }
+        }
+    }
+
+    /// Gives the content of the file that has begun to `take`, piece by piece. False: it was cut.
+    pub(super) fn content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
+        loop {
+            match self.next()? {
+                Part::Data(data) => take(&data)?,
+                Part::End(end) => return Ok(!end.cut),
+                _ => return Err(bad("a file does not end")),
+            }
+        }
+    }
+
+    /// Where the link leads that has begun; none if it was cut.
+    pub(super) fn link(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut target = Vec::new();
+        let is_whole = self.content(|data| {
+            target.extend_from_slice(data);
+            if target.len() > PATH_MAX { Err(bad("a link is too long")) } else { Ok(()) }
+        })?;
+        Ok(is_whole.then_some(target))
+    }
+}
