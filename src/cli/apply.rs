@@ -34,7 +34,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     let client = context.client()?;
     let mut done = Vec::new();
     for pool in wanted {
-        let applied = one(&client, pool, args.dry_run).await;
+        let applied = one(&client, pool, args.dry_run, context.output).await;
         // Changes before a failure are printed as well.
         match applied {
             Ok(applied) => done.push(applied),
@@ -47,7 +47,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
     print(context.output, &done, args.dry_run)
 }
 
-async fn one(client: &Client, wanted: DesiredPool, dry_run: bool) -> Result<PoolChange, Failure> {
+async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {
@@ -75,7 +75,10 @@ async fn one(client: &Client, wanted: DesiredPool, dry_run: bool) -> Result<Pool
         actor: actor(),
     };
     let then = client.write(update(true)).await?.pool.unwrap_or_default();
-    let changes = changes(current.spec.as_ref(), then.spec.as_ref());
+    let changes = match (&current.spec, &then.spec) {
+        (Some(from), Some(to)) if output::is_short(format) => spec::write::changes(from, to),
+        (from, to) => changes(from.as_ref(), to.as_ref()),
+    };
     if changes.is_empty() {
         return Ok(PoolChange { pool, what: "unchanged", changes });
     }

@@ -6,8 +6,10 @@ mod accounts;
 mod backups;
 mod bench;
 mod certificates;
+mod complete;
 mod context;
 mod daemons;
+mod help;
 mod holders;
 mod operators;
 mod parse;
@@ -15,24 +17,25 @@ mod unset;
 
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
-use crate::failure::Failure;
 use crate::output::Format;
-use crate::{streams, values};
+use crate::values;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleWord};
 pub(crate) use backups::{BackupCommand, RecoverArgs, RestoreArgs, SettingsArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
+pub(crate) use complete::completions;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
 pub(crate) use holders::{
     AcquireArgs, CopyArgs, ExecArgs, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
-    TerminalArgs,
+    TerminalArgs, WantedArgs,
 };
 pub(crate) use operators::{
-    AddReplicaArgs, ApplyArgs, ClusterCommand, EventsArgs, ExplainArgs, PoolCommand, PoolWriteArgs, RemoveReplicaArgs,
-    ReturnGetArgs, ReturnsCommand, StateWord, ThenWord, WorkerCommand, WorkerListArgs, WorkerOperationArgs,
+    AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, JobsArgs, MaintenanceArgs,
+    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand,
+    StateWord, ThenWord, WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
 
@@ -61,9 +64,9 @@ Exit status:
 Durations are written as 500ms, 30s, 5m or \"1h 30m\".
 
 To try it, start a cluster with `remuda dev` and type in a second terminal:
-  remuda run --pool default -- sh -c 'echo hello from $REMUDA_WORKER'
-  remuda worker list
-  remuda events --since 1";
+  remuda run -- sh -c 'echo hello from $REMUDA_WORKER'
+  remuda run . -- make test
+  remuda worker list";
 
 const AFTER_RUN: &str = "\
 Exit status: that of the command, or 128 + N if signal N ended it. 125: Remuda failed, not the command. 126: the
@@ -76,8 +79,10 @@ Ctrl-C returns the worker at once.
 
 A job can last for the pool's lease.max, by default 24 h; some minutes before, it is said that it will be ended.
 
-Example:
-  remuda run --pool default --wait 5m -- make test";
+Examples:
+  remuda run . -- make test
+  remuda run . --fetch report.xml -- pytest --junitxml=report.xml
+  remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
 const AFTER_EXEC: &str = "\
 The command runs in the folders of the job that holds the worker, and sees its processes. It can run while `remuda run` does, or
@@ -86,6 +91,7 @@ after `remuda acquire`, and ends with the lease, which is renewed meanwhile. Wit
 Exit status, standard streams and signals are as those of `remuda run`. A command that does not end after Ctrl-C is killed.
 
 Examples:
+  remuda exec . -- make test
   remuda exec w-1 -- ps aux
   rsync -a -e 'remuda exec' src w-1:
   remuda exec w-1 -- sh -c 'tail -f *.log'";
@@ -96,7 +102,8 @@ The shell ends with the lease, which is renewed meanwhile. When the connection b
 worker can be reached; after a minute the command gives up with 125.
 
 Examples:
-  remuda shell --pool default
+  remuda shell
+  remuda shell . --pool gpu
   remuda shell w-1
   remuda shell w-1 -- vim notes";
 
@@ -104,7 +111,7 @@ const AFTER_CP: &str = "\
 One side is on the worker. Its path begins in the job's work folder; a path here that has a colon is written as ./a:b.
 
 If TO is a folder, the copy comes into it under its own name; with FROM/. only the content does. Files of the same names are
-replaced, others stay. Nothing is changed before all has arrived. Modes and times are kept. Both sides need tar.
+replaced, others stay. Nothing is changed before all has arrived. Modes and times are kept.
 
 Examples:
   remuda cp src w-1:
@@ -114,14 +121,16 @@ const AFTER_LEASE: &str = "\
 Without a name or a file, `renew` and `return` mean the only worker that you hold.
 
 Examples:
-  remuda acquire --pool default
-  remuda exec -- make test
+  remuda acquire
+  remuda exec . -- make test
   remuda return
 
 In scripts a command holds the worker for as long as it runs. Its exit status is that of `acquire`:
-  remuda acquire --pool default -- ./release.sh";
+  remuda acquire -- ./release.sh";
 
 const AFTER_COMPLETIONS: &str = "\
+Tab then completes commands and flags, and asks the cluster for the names of pools, workers, hosts and jobs.
+
 Example:
   remuda completions bash > ~/.local/share/bash-completion/completions/remuda";
 
@@ -158,7 +167,7 @@ pub(crate) enum Command {
     /// Run a further command on a worker that you hold, beside its job or after it
     #[command(after_help = AFTER_EXEC)]
     Exec(ExecArgs),
-    /// Open a shell on a worker that you hold, beside its job or after it
+    /// Open a shell on a worker that you hold, or on one that is leased for it
     #[command(after_help = AFTER_SHELL)]
     Shell(ShellArgs),
     /// Copy a file or folder to a worker that you hold, or from it
@@ -167,12 +176,15 @@ pub(crate) enum Command {
     /// Lease a worker and keep the lease in a file, for scripts that renew and return it later
     #[command(after_help = AFTER_LEASE)]
     Acquire(AcquireArgs),
-    /// Renew a lease once, so that it does not run out
+    /// Renew a lease once, so that it does not expire
     #[command(after_help = AFTER_LEASE)]
     Renew(RenewArgs),
     /// Return a leased worker to its pool, and wait until it has been cleaned and checked
     #[command(after_help = AFTER_LEASE)]
     Return(ReturnArgs),
+    /// List the jobs that wait and run, or say how one stands and why it waits
+    #[command(alias = "ps")]
+    Jobs(JobsArgs),
     /// Create, change and inspect pools: groups of workers with common settings
     #[command(subcommand)]
     Pool(PoolCommand),
@@ -190,7 +202,7 @@ pub(crate) enum Command {
     /// Create, list and remove accounts: who may use the cluster, and for what
     #[command(subcommand)]
     Account(AccountCommand),
-    /// List what needs a person, such as jobs that wait in vain and silent agents; exits with 10 if there is anything
+    /// List what needs attention, such as jobs that can never start and silent agents; exits with 10 if there is anything
     Needs,
     /// Open the console of the cluster in a browser, or print its address where there is none
     Console,
@@ -241,21 +253,10 @@ pub(crate) struct CompletionsArgs {
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// Prints a completion script.
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
-    // Completion scripts offer hidden commands too, so they are left out here.
-    let all = Cli::command();
-    let shown = all.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut shown =
-        clap::Command::new("remuda").version(env!("CARGO_PKG_VERSION")).args(all.get_arguments()).subcommands(shown);
-    // Made in memory first: the generator panics where it cannot write.
-    let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut shown, "remuda", &mut script);
-    streams::write(&script)
-}
-
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
 
     #[test]
@@ -270,6 +271,13 @@ mod tests {
             "remuda server --config f",
             "remuda agent --config f --drain",
             "remuda run --pool p --job j --wait 30s --wait-clean -n -- cmd -o json",
+            "remuda run . --fetch a --fetch b -- cmd",
+            "remuda exec . -- cmd",
+            "remuda exec w sub --fetch a -- cmd",
+            "remuda jobs",
+            "remuda jobs j --pool p",
+            "remuda worker cordon a b",
+            "remuda worker drain --host h",
             "remuda exec w --env A=b -n --id build -- cmd -o json",
             "remuda exec --lease-file f -- cmd",
             "remuda shell w",

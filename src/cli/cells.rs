@@ -65,6 +65,54 @@ pub(crate) fn moment(at: Option<prost_types::Timestamp>) -> String {
     at.map(|at| moment_in(at, &HERE)).unwrap_or_default()
 }
 
+/// When something began: on a terminal how long ago, and elsewhere the time.
+pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
+    if crate::terminal::shows_results() { age(at) } else { moment(at) }
+}
+
+/// How long ago something was, by this machine's clock.
+pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
+    at.map(|at| roughly(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
+}
+
+/// Seconds in their largest unit. Less than none, which another clock may give, are none.
+fn roughly(seconds: i64) -> String {
+    match seconds.max(0) {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7200 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+pub(crate) fn seconds(took: Duration) -> String {
+    format!("{:.*} s", if took.as_millis() < 100 { 2 } else { 1 }, took.as_secs_f64())
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().si().to_string()
+}
+
+pub(crate) fn count(count: usize, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The first of some names, and how many more there are.
+pub(crate) fn some(names: impl IntoIterator<Item = String>, most: usize) -> String {
+    let mut names = names.into_iter();
+    let first = names.by_ref().take(most).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut pairs: Vec<_> = labels.into_iter().map(|(k, v)| format!("{k}={v}")).collect();
+    pairs.sort();
+    pairs.join(",")
+}
+
 fn moment_in(at: jiff::Timestamp, zone: &TimeZone) -> String {
     let at = at.to_zoned(zone.clone());
     let form = if at.offset() == Offset::UTC { "%Y-%m-%d %H:%M:%SZ" } else { "%Y-%m-%d %H:%M:%S%:z" };
@@ -81,6 +129,11 @@ mod tests {
         assert_eq!(word("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
         assert_eq!(word("STATE_UNSPECIFIED", "STATE_"), "");
         assert_eq!(short("pools/ci/workers/w-1"), "ci/w-1");
+    }
+
+    #[test]
+    fn ages_have_one_unit_and_are_never_below_nothing() {
+        assert_eq!([-9, 119, 120, 7200, 200_000].map(roughly), ["0s", "119s", "2m", "2h", "2d"]);
     }
 
     #[test]

@@ -5,12 +5,14 @@
 //! in `remuda_wire::state_reasons`, checks of the cluster in `remuda_server::health`, this program's own below and in
 //! `failure.rs`.
 
+use std::collections::BTreeMap;
+
 use remuda_server::health::cluster::KINDS;
 use remuda_wire::{reasons, state_reasons};
 
 use crate::args::ExplainArgs;
 use crate::failure::{Failure, NEW_CLUSTER, OWN, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
-use crate::output;
+use crate::{output, terminal};
 
 /// Words of this program about jobs and measurements, as in [`OWN`].
 const JOBS: [(&str, &str, &str); 4] = [
@@ -88,7 +90,24 @@ fn explained(name: &str) -> Option<String> {
     (!found.is_empty()).then(|| found.join("\n\n"))
 }
 
+/// For people by what the words are said of, and by the alphabet.
+fn list_by_subject() -> Result<(), Failure> {
+    let calls = reasons::ALL.iter().map(|reason| ("an error of a call", reason.name, reason.meaning));
+    let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
+    for (of, name, meaning) in calls.chain(entries().map(|entry| (entry.of, entry.name, entry.meaning))) {
+        subjects.entry(of).or_default().insert(name, meaning);
+    }
+    let lines = |words: BTreeMap<&str, &str>| {
+        words.iter().map(|(name, meaning)| format!("\n  {name:24} {meaning}")).collect::<String>()
+    };
+    let groups: Vec<String> = subjects.into_iter().map(|(of, words)| format!("{of}:{}", lines(words))).collect();
+    output::line(&terminal::fitted(&groups.join("\n\n")))
+}
+
 fn list() -> Result<(), Failure> {
+    if terminal::shows_results() {
+        return list_by_subject();
+    }
     let calls = reasons::ALL.iter().map(|reason| (reason.name, reason.meaning));
     let others = entries().map(|entry| (entry.name, entry.meaning));
     calls.chain(others).try_for_each(|(name, meaning)| output::line(&format!("{name:24} {meaning}")))

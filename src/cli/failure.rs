@@ -254,7 +254,8 @@ pub(crate) const OWN: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
         "No replica could be reached.",
-        "Check that the cluster is running and that --endpoints or REMUDA_ENDPOINTS names its client endpoints.",
+        "Check that the cluster is running and that --endpoints or REMUDA_ENDPOINTS names its client endpoints. `remuda dev` \
+         starts one on this machine.",
     ),
     (
         "TLS_FAILED",
@@ -274,6 +275,12 @@ fn hint(error: &Error) -> Option<&'static str> {
     // With STALE_LEASE another job may hold the worker by now, which a drain would stop.
     if error.is("WRONG_SECRET") {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
+    }
+    if error.is(reason::NO_AVAILABLE_WORKER) {
+        return Some("`remuda jobs` shows who has the workers and who waits; --wait says for how long to wait");
+    }
+    if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
+        return Some("the lease has ended, and the worker was cleaned. Lease one again; --ttl says for how long");
     }
     let own = OWN.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The remedies of transient errors are for programs: the client has retried for this command already.

@@ -1,11 +1,12 @@
-//! Tables about the fleet as a whole: who waits, the last hour, what needs a person, where a worker has been.
+//! Tables about the fleet as a whole: who waits, the last hour, what needs attention, where a worker has been.
 //!
 //! Never here: single workers and pools, see `tables`.
 
 use remuda_wire::v1;
 
-use crate::cells::{moment, rows, short, span, state};
+use crate::cells::{moment, rows, short, since, span, state};
 use crate::tables::{Tabular, event};
+use crate::{terminal, waiting};
 
 impl Tabular for v1::ListWaitersResponse {
     fn table(&self) -> String {
@@ -26,6 +27,16 @@ impl Tabular for v1::ListWaitersResponse {
         };
         let header = ["POOL", "PLACE", "JOB", "ASKED BY", "SINCE", "UNTIL", "WANTS", "WORKERS IN USE", "ABOUT"];
         rows(&header, self.waiters.iter().map(row))
+    }
+
+    fn for_eyes(&self) -> String {
+        if self.waiters.is_empty() {
+            return "No job waits.".to_owned();
+        }
+        let row = |w: &v1::Waiter| {
+            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), waiting::why(w), wants(w)]
+        };
+        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WHY", "WANTS"], self.waiters.iter().map(row)))
     }
 }
 
@@ -56,11 +67,18 @@ impl Tabular for v1::ListNeedsResponse {
                 n.kind.clone(),
                 n.subject.clone(),
                 n.count.to_string(),
-                moment(n.since),
+                since(n.since),
                 n.detail.clone(),
             ]
         };
         rows(&["POOL", "KIND", "SUBJECT", "COUNT", "SINCE", "DETAIL"], self.needs.iter().map(row))
+    }
+
+    fn for_eyes(&self) -> String {
+        if self.needs.is_empty() {
+            return "Nothing needs attention.".to_owned();
+        }
+        format!("{}\n\n`remuda explain KIND` says what helps.", self.table())
     }
 }
 

@@ -2,9 +2,8 @@
 //!
 //! Never here: running anything, see `run/`.
 
-use std::io::IsTerminal as _;
+use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId, WorkerReturnError};
@@ -16,11 +15,11 @@ use remuda_wire::v1::{
 use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
-use crate::args::{AcquireArgs, Context, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs};
+use crate::args::{AcquireArgs, Context, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, WantedArgs};
 use crate::failure::Failure;
 use crate::held::{self, For};
 use crate::workers::actor;
-use crate::{lease_file, names, output, run, streams, unavailable};
+use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
 
 /// How long `return` waits for the receipt; `--no-wait` and `returns get --wait` are for other needs.
 const RECEIPT: Duration = Duration::from_secs(5 * 60);
@@ -29,34 +28,34 @@ const SHOWN: Duration = Duration::from_secs(2);
 
 /// How long a lease lasts that is taken at a terminal: somebody thinks between two commands, each of which starts that time anew.
 const AT_TERMINAL: Duration = Duration::from_secs(15 * 60);
-/// How long a command that holds a worker waits for one, unless it is said.
-const WAIT: Duration = Duration::from_secs(30);
+/// How long a command that holds a worker waits for one, unless it is said or somebody watches.
+pub(crate) const WAIT: Duration = Duration::from_secs(30);
 
-/// `acquire -- CMD`: holds a worker while a command runs here.
-pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
-    let asked = request(&args, WAIT, args.ttl).and_then(|request| Ok((context.client()?.held_by(&actor()), request)));
-    match asked {
-        Ok((client, request)) => run::guard(&client, &request, args).await,
-        Err(failure) => {
-            failure.print();
-            ExitCode::from(run::OURS)
-        }
-    }
-}
-
-fn request(args: &AcquireArgs, wait: Duration, ttl: Option<Duration>) -> Result<Acquire, Failure> {
-    let job = args.job.clone().unwrap_or_else(|| format!("acquire-{}", uuid::Uuid::new_v4().simple()));
-    let request = Acquire::new(names::source(&args.pool), job.parse()?).wait(args.wait.unwrap_or(wait));
-    let mut request = request.selector(args.selector.clone());
-    (request.ttl, request.priority) = (ttl, args.priority);
-    request.job_labels = names::labels(&args.job_label)?;
-    Ok(request)
+/// What is asked of the cluster. `program` gives the job its name, unless it has one.
+pub(crate) async fn request(
+    client: &Client,
+    wanted: &WantedArgs,
+    program: &OsStr,
+    (wait, ttl): (Duration, Option<Duration>),
+) -> Result<Acquire, Failure> {
+    let job = wanted.job.clone().unwrap_or_else(|| names::job(program)).parse()?;
+    let job_labels = names::labels(&wanted.job_label)?;
+    let pool = names::source_or_default(client, wanted.pool.as_deref()).await?;
+    Ok(Acquire {
+        job_labels,
+        selector: wanted.selector.clone(),
+        ttl,
+        wait,
+        priority: wanted.priority,
+        ..Acquire::new(pool, job)
+    })
 }
 
 pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&actor());
-    let by_hand = args.ttl.is_none() && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    let request = request(&args, Duration::ZERO, if by_hand { Some(AT_TERMINAL) } else { args.ttl })?;
+    let by_hand = args.ttl.is_none() && terminal::is_typed();
+    let times = (waiting::patience(args.wait, Duration::ZERO), if by_hand { Some(AT_TERMINAL) } else { args.ttl });
+    let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
@@ -77,13 +76,17 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         // The lease itself is the result.
         return Ok(());
     }
+    let (worker, minutes) = (cells::short(key.worker.as_str()), AT_TERMINAL.as_secs() / 60);
+    let yours = match by_hand {
+        true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
+        false => format!("{worker} is yours for {}, or until `remuda return`.", cells::span(granted.remaining)),
+    };
+    if output::is_short(context.output) {
+        return output::line(&yours);
+    }
     streams::note(format_args!("lease: {}", path.display()));
     if by_hand {
-        let minutes = AT_TERMINAL.as_secs() / 60;
-        streams::note(format_args!(
-            "{} is yours for {minutes} minutes, which each `remuda exec`, `shell` and `cp` starts anew, or until `remuda return`",
-            key.worker
-        ));
+        streams::note(yours);
     }
     let until = tokio::time::Instant::now() + SHOWN;
     output::print(
@@ -103,10 +106,10 @@ pub(crate) async fn acquire_granted(
             "remuda: the agent of {worker} does not answer: another worker is taken, and this one is returned"
         ));
     };
-    match client.acquire_answering(request, count, say_silent).await {
-        Ok(held) => Ok(held),
-        Err(error) => Err(unavailable::explain(client, request, error).await),
-    }
+    waiting::for_workers(client, (request, count), async |asked| {
+        client.acquire_answering(asked, count, say_silent).await
+    })
+    .await
 }
 
 /// How a lease stands now. It is held and its file is there, so this is only for people: soon the grant has to do.
@@ -208,5 +211,7 @@ pub(crate) async fn give_back(context: &Context, args: ReturnArgs) -> Result<(),
         }
         ended => ended?,
     };
-    output::print(context.output, &GetReturnResponse { header: None, ret: Some(ret) })
+    let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
+    let sentence = format!("{} is {} ({took}).", cells::short(&ret.worker), tables::verdict(&ret));
+    output::answer(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

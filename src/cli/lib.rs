@@ -27,14 +27,17 @@ mod failure;
 mod fleet_tables;
 mod generate;
 mod held;
+mod jobs;
 mod lease_file;
 mod leases;
 mod members;
 mod names;
 mod needs;
+mod orders;
 mod output;
 mod panic_hook;
 mod pools;
+mod project;
 mod receipt_table;
 mod recover;
 mod returns;
@@ -44,8 +47,9 @@ mod signals;
 mod spec;
 mod streams;
 mod tables;
-mod unavailable;
+mod terminal;
 mod values;
+mod waiting;
 mod whole_file;
 mod workers;
 #[cfg(test)]
@@ -120,10 +124,11 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Dev(args) => return dev::dev(args).await,
         Command::Server(args) => daemon::server(args).await,
         Command::Agent(args) => daemon::agent(args).await,
-        Command::Acquire(args) if !args.command.is_empty() => return leases::guard(&context, args).await,
+        Command::Acquire(args) if !args.command.is_empty() => return run::guard(&context, args).await,
         Command::Acquire(args) => interruptible(leases::acquire(&context, args)).await,
         Command::Renew(args) => interruptible(leases::renew(&context, args)).await,
         Command::Return(args) => interruptible(leases::give_back(&context, args)).await,
+        Command::Jobs(args) => interruptible(jobs::jobs(&context, args)).await,
         Command::Pool(command) => interruptible(pools::pool(&context, command)).await,
         Command::Worker(command) => interruptible(workers::worker(&context, command)).await,
         Command::Events(args) => interruptible(events::events(&context, args)).await,

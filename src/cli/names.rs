@@ -2,12 +2,24 @@
 //!
 //! Never here: names in answers; those are always full.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsStr;
+use std::path::Path;
 
-use remuda_client::{Client, WorkerId};
+use prost_types::FieldMask;
+use rand::seq::IndexedRandom as _;
+use remuda_client::{Client, Error, WorkerId};
 use remuda_wire::v1;
 
+use crate::cells;
 use crate::failure::Failure;
+
+/// Names the pool where a command line does not.
+pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";
+/// Pools that an error names.
+const POOLS_NAMED: usize = 12;
+/// Letters of a program's name in that of its job.
+const PROGRAM_LETTERS: usize = 24;
 
 /// `p` or `pools/p` as `pools/p`.
 pub(crate) fn pool(text: &str) -> String {
@@ -22,12 +34,87 @@ pub(crate) fn source(text: &str) -> String {
     }
 }
 
+/// The same of what was typed; else of what the variable names; else the only pool.
+pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
+    if let Some(named) = typed.map(str::to_owned).or_else(pool_of_variable) {
+        return Ok(source(&named));
+    }
+    let mut pools = pools(client).await?;
+    match pools.len() {
+        0 => Err(Failure::NotFound("there is no pool: `remuda pool create NAME` makes one".to_owned())),
+        1 => Ok(pool(&pools.pop_first().unwrap_or_default())),
+        _ => Err(Failure::usage(format!(
+            "name a pool with --pool or {POOL_VARIABLE}: {}",
+            cells::some(pools, POOLS_NAMED)
+        ))),
+    }
+}
+
+fn pool_of_variable() -> Option<String> {
+    std::env::var(POOL_VARIABLE).ok().filter(|pool| !pool.is_empty())
+}
+
+/// For somebody who has named a pool that is not there: where its name came from, and which there are.
+pub(crate) async fn other_pools(client: &Client, missing: &str) -> Option<String> {
+    let is_of_variable = pool_of_variable().is_some_and(|named| source(&named).starts_with(missing));
+    let origin = if is_of_variable { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
+    let pools = cells::some(pools(client).await.ok()?, POOLS_NAMED);
+    Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
+}
+
+/// The pools that the caller sees, without `pools/`.
+pub(crate) async fn pools(client: &Client) -> Result<BTreeSet<String>, Error> {
+    let pools = client.list(v1::ListPoolsRequest { page_size: 1000, ..Default::default() }).await?.pools;
+    Ok(pools.iter().map(|pool| cells::short(&pool.name)).collect())
+}
+
+/// The hosts that workers are on.
+pub(crate) async fn hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
+    Ok(workers_with(client, "labels")
+        .await?
+        .into_iter()
+        .filter_map(|mut worker| worker.labels.remove("host"))
+        .collect())
+}
+
+/// One field of all workers.
+pub(crate) async fn workers_with(client: &Client, field: &str) -> Result<Vec<v1::Worker>, Error> {
+    let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
+    Ok(client.list(v1::ListWorkersRequest { page_size: 1000, read_mask, ..Default::default() }).await?.workers)
+}
+
+/// A selector for the workers of a host that have these labels, too.
+pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failure> {
+    let is_name =
+        |host: &str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    match host {
+        None => Ok(labels.to_owned()),
+        Some(host) if !is_name(host) => Err(Failure::usage(format!("--host {host:?}: must be the name of one host"))),
+        Some(host) if labels.trim().is_empty() => Ok(format!("host={host}")),
+        Some(host) => Ok(format!("host={host},{labels}")),
+    }
+}
+
+/// A name for a job: that of its program and four letters, such as `make-k3f9`. Arguments stay out of it, since they may be secret.
+pub(crate) fn job(program: &OsStr) -> String {
+    let is_plain = |letter: &char| letter.is_ascii_alphanumeric() || "-_".contains(*letter);
+    // A line for a shell, or `PASSWORD=..`, where a program should stand.
+    let program = program.to_string_lossy();
+    let program = program.split([' ', '=']).next().unwrap_or_default();
+    let stem = Path::new(program).file_stem().unwrap_or_default().to_string_lossy();
+    let stem: String = stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(PROGRAM_LETTERS).collect();
+    // Without vowels, which would make words.
+    let drawn =
+        (0..4).filter_map(|_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it)));
+    format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, drawn.collect::<String>())
+}
+
 /// `pools/p/workers/w` or `p/w` as it is; a bare `w` is looked up.
 pub(crate) async fn worker(client: &Client, text: &str) -> Result<WorkerId, Failure> {
     if let Some(id) = full_worker(text)? {
         return Ok(id);
     }
-    let workers = client.list(v1::ListWorkersRequest { page_size: 1000, ..Default::default() }).await?.workers;
+    let workers = workers_with(client, "name").await?;
     let names = workers.iter().map(|w| w.name.as_str());
     unique(text, names)
 }
@@ -73,6 +160,20 @@ mod tests {
         assert_eq!(unique("w-1", names.into_iter()).map_err(|e| e.status()).err(), Some(2));
         assert_eq!(unique("w-3", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
         assert_eq!(unique("1", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
+    }
+
+    #[test]
+    fn a_job_is_named_after_its_program_alone() {
+        for (program, stem) in [
+            ("make", "make"),
+            ("./ci/soak.sh", "soak"),
+            ("TOKEN=a/b", "TOKEN"),
+            ("mysql -p x/y", "mysql"),
+            ("é", "job"),
+        ] {
+            let name = job(program.as_ref());
+            assert_eq!(name.rsplit_once('-').map(|(stem, drawn)| (stem, drawn.len())), Some((stem, 4)));
+        }
     }
 
     #[test]

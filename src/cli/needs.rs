@@ -13,7 +13,7 @@ pub(crate) async fn needs(context: &Context) -> Result<(), Failure> {
     output::print(context.output, &answer)?;
     match answer.needs.len() {
         0 => Ok(()),
-        1 => Err(Failure::Unhealthy("one thing needs a person".to_owned())),
-        many => Err(Failure::Unhealthy(format!("{many} things need a person"))),
+        1 => Err(Failure::Unhealthy("one thing needs attention".to_owned())),
+        many => Err(Failure::Unhealthy(format!("{many} things need attention"))),
     }
 }

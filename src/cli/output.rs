@@ -109,7 +109,21 @@ fn add_lists(message: &MessageDescriptor, value: &mut Value) {
 
 /// Prints a response.
 pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
-    if format == Format::Table { line(&message.table()) } else { value(format, &json(message), M::ITEMS) }
+    match format {
+        _ if is_short(format) => line(&message.for_eyes()),
+        Format::Table => line(&message.table()),
+        _ => value(format, &json(message), M::ITEMS),
+    }
+}
+
+/// Whether a person reads the result, who wants no more than a line of what went well. Pipes and files get all of it.
+pub(crate) fn is_short(format: Format) -> bool {
+    format == Format::Table && crate::terminal::shows_results()
+}
+
+/// Prints the response to a change: for a person a sentence.
+pub(crate) fn answer<M: Named + Tabular>(format: Format, message: &M, sentence: &str) -> Result<(), Failure> {
+    if is_short(format) { line(sentence) } else { print(format, message) }
 }
 
 /// Prints a document; as lines, one per item of its list `items`, if it has one.

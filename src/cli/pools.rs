@@ -3,12 +3,14 @@
 //! Never here: reading files of pools, see `apply.rs`.
 
 use prost_types::FieldMask;
+use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::args::{Context, PoolCommand, PoolWriteArgs};
+use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
+use crate::cells::short;
 use crate::failure::Failure;
 use crate::workers::actor;
-use crate::{apply, names, output, spec};
+use crate::{apply, names, output, spec, tables};
 
 pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     let format = context.output;
@@ -24,31 +26,25 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
                 validate_only: args.dry_run,
                 actor: actor(),
             };
-            output::print(format, &context.client()?.write(request).await?)
-        }
-        PoolCommand::Update(args) => {
-            let (spec, paths) = settings(&args.write)?;
-            if paths.is_empty() {
-                return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
-            }
-            let (name, etag, dry_run) = (names::pool(&args.write.pool), args.etag, args.write.dry_run);
-            let pool = v1::Pool { name, etag, spec: Some(spec), ..Default::default() };
-            let request = v1::UpdatePoolRequest {
-                pool: Some(pool),
-                update_mask: Some(FieldMask { paths }),
-                request: None,
-                validate_only: dry_run,
-                actor: actor(),
+            let made = context.client()?.write(request).await?;
+            let sentence = match args.dry_run {
+                true => file(made.pool.as_ref(), false),
+                false => format!("{} is there. It needs an agent: remuda agent --help", short(&args.pool)),
             };
-            output::print(format, &context.client()?.write(request).await?)
+            output::answer(format, &made, &sentence)
         }
+        PoolCommand::Update(args) => update(context, args).await,
         PoolCommand::List => {
             let request = v1::ListPoolsRequest { page_size: 1000, ..Default::default() };
             output::print(format, &context.client()?.list(request).await?)
         }
         PoolCommand::Get(args) => {
             let request = v1::GetPoolRequest { name: names::pool(&args.pool), read: None };
-            output::print(format, &context.client()?.ask(request).await?)
+            let answer = context.client()?.ask(request).await?;
+            if args.toml || output::is_short(format) {
+                return output::line(&file(answer.pool.as_ref(), args.all));
+            }
+            output::print(format, &answer)
         }
         PoolCommand::Delete(args) => {
             let (name, actor) = (names::pool(&args.pool), actor());
@@ -84,6 +80,40 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             output::print(format, &context.client()?.ask(request).await?)
         }
     }
+}
+
+async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> {
+    let (spec, paths) = settings(&args.write)?;
+    if paths.is_empty() {
+        return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
+    }
+    let (client, name, validate_only) = (context.client()?, names::pool(&args.write.pool), args.write.dry_run);
+    let mut before = None;
+    if output::is_short(context.output) {
+        before =
+            client.ask(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
+    }
+    let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
+    let update_mask = Some(FieldMask { paths });
+    let answer =
+        client.write(v1::UpdatePoolRequest { pool, update_mask, request: None, validate_only, actor: actor() }).await?;
+    let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
+    let changes =
+        before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
+    let (pool, dry) = (short(&args.write.pool), if validate_only { " (dry run)" } else { "" });
+    let lines: Vec<String> = changes.iter().map(|change| format!("{pool}: {change}{dry}")).collect();
+    let sentence = if lines.is_empty() { format!("{pool} has these settings already.") } else { lines.join("\n") };
+    output::answer(context.output, &answer, &sentence)
+}
+
+/// A pool as a file for `pool apply`, with how it stands in comments.
+fn file(pool: Option<&v1::Pool>, all: bool) -> String {
+    let Some(pool) = pool else { return String::new() };
+    let mut notes = vec![format!("workers: {}; {} waiting", tables::counts(pool.workers.as_ref()), pool.waiting)];
+    notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
+    notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
+    let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
+    notes + &spec::write::file(&short(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
 }
 
 fn settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {

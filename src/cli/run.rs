@@ -6,6 +6,8 @@
 //!      stdin ──────┘           └──┴─ re-attached by offset when the agent or the way to it breaks
 //! ```
 //!
+//! A project is sent between the acquire and the command, and results are fetched before the return, see `copy/project.rs`.
+//!
 //! A first SIGINT, SIGTERM or SIGHUP goes to the job; when it has not ended after as long as its pool lets jobs take, or at the
 //! second one, the worker is returned with the job still running: cleaning stops it. A signal during the return ends the wait for
 //! it. A failure of our own is status 125.
@@ -18,25 +20,27 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::pin::{Pin, pin};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use remuda_client::execution::{Execution, Output};
-use remuda_client::{Acquire, Client, Lease, WorkerId};
+use remuda_client::{Client, Lease, WorkerId};
 use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::v1::JobOutcome;
 use tokio::sync::mpsc;
 
-use crate::args::{Context, RunArgs, TerminalArgs};
+use crate::args::{Context, RunArgs, TerminalArgs, WantedArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
 use crate::signals::Signals;
 use crate::workers::actor;
-use crate::{names, unavailable};
+use crate::{leases, names, waiting};
 pub(crate) use copy::copy;
+use copy::{Files, tell};
 use environment::environment;
 pub(crate) use exec::exec;
 pub(crate) use guard::guard;
@@ -122,18 +126,17 @@ fn exit(ended: Result<u8, Failure>) -> ExitCode {
 }
 
 async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -> Result<u8, Failure> {
-    needs_no_terminal(&args.terminal, &["--pool", &args.pool], &args.command)?;
+    let place: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
+    needs_no_terminal(&args.terminal, &place, &args.command)?;
     let env = environment(&args.env)?;
+    let mut files = Files::new(args.folder.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
-    let job = args.job.clone().unwrap_or_else(|| format!("run-{}", uuid::Uuid::new_v4().simple()));
-    report.job = Some(job.clone());
-    let mut request =
-        Acquire::new(names::source(&args.pool), job.parse()?).wait(args.wait).selector(args.selector.clone());
-    (request.ttl, request.priority) = (args.ttl, args.priority);
-    request.job_labels = names::labels(&args.job_label)?;
+    let mut wanted = args.wanted;
+    report.job = Some(wanted.job.get_or_insert_with(|| names::job(program(&args.command))).clone());
+    let times = (waiting::patience(args.wait, leases::WAIT), args.ttl);
     let lease = tokio::select! {
-        lease = acquire(&client, &request) => lease?,
+        lease = acquire(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::GOODBYE).await;
             return Ok(signalled(signal));
@@ -143,7 +146,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     // Meanwhile `remuda exec` and `remuda shell` find it.
     let stored = StoredLease::new(lease.key());
-    let end = execute(&client, lease.clone(), job, &mut signals).await;
+    let end = execute(&client, lease.clone(), (job, &mut files), &mut signals).await;
+    let fetched = match &end {
+        Ok(End::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
+        Ok(End::Signalled(..)) | Err(_) => Ok(()),
+    };
     drop(stored);
     let ended = match &end {
         Ok(End::Exited(Exit { status: ended, .. }) | End::Signalled(_, Some(ended))) => Some(ended),
@@ -160,16 +167,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     match (end, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (Ok(End::Signalled(signal, _)), Ok(_)) | (Ok(End::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
-        (Ok(End::Exited(exit)), Ok(None)) => {
-            explain(&exit.status);
-            match status(&exit.status) {
-                0 if exit.missing > 0 => Err(Failure::other(format!(
-                    "the job succeeded, but {} bytes of its output were lost",
-                    exit.missing
-                ))),
-                status => Ok(status),
-            }
-        }
+        (Ok(End::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
                 second.print();
@@ -179,17 +177,42 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     }
 }
 
-/// Leases a worker whose agent answers.
-async fn acquire(client: &Client, request: &Acquire) -> Result<Lease, Failure> {
-    match client.acquire_in_reach(request, say_given_up).await {
-        Ok(lease) => Ok(lease),
-        Err(error) => Err(unavailable::explain(client, request, error).await),
+impl Exit {
+    /// The status of a command that has ended. Its own failure is more to know than that of what was to follow.
+    fn status_after(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
+        explain(&self.status);
+        match (status(&self.status), fetched) {
+            (0, Err(failure)) => Err(failure),
+            (0, Ok(())) if self.missing > 0 => {
+                Err(Failure::other(format!("the {what} succeeded, but {} bytes of its output were lost", self.missing)))
+            }
+            (status, Ok(())) => Ok(status),
+            (status, Err(failure)) => {
+                failure.print();
+                Ok(status)
+            }
+        }
     }
+}
+
+fn program(command: &[OsString]) -> &OsStr {
+    command.first().map_or(OsStr::new(""), OsString::as_os_str)
+}
+
+/// Leases a worker whose agent answers. The job has its name already.
+async fn acquire(
+    client: &Client,
+    wanted: &WantedArgs,
+    _files: &Files,
+    times: (Duration, Option<Duration>),
+) -> Result<Lease, Failure> {
+    let request = leases::request(client, wanted, OsStr::new(""), times).await?;
+    waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, say_given_up).await).await
 }
 
 /// Refuses `-t`, as `docker run` has it, with the line that does what is meant.
 fn needs_no_terminal(terminal: &TerminalArgs, place: &[&str], command: &[OsString]) -> Result<(), Failure> {
-    if !terminal.wanted {
+    if !terminal.is_wanted {
         return Ok(());
     }
     let command = command.iter().map(|word| word.to_string_lossy());
@@ -222,7 +245,7 @@ async fn give_back(
             tokio::select! {
                 name = &mut begun => name?,
                 _ = signals.next() => {
-                    return Err(Failure::other(format!("{worker} was not returned; it becomes free when its lease runs out")));
+                    return Err(Failure::other(format!("{worker} was not returned; it becomes free when its lease expires")));
                 }
             }
         }
@@ -247,9 +270,20 @@ struct JobCommand {
     input: bool,
 }
 
-async fn execute(client: &Client, lease: Lease, job: JobCommand, signals: &mut Signals) -> Result<End, Failure> {
-    let execution = Arc::new(merged_if_one(client.execution(lease.key())?));
+/// Sends the project, and runs the command.
+async fn execute(
+    client: &Client,
+    lease: Lease,
+    (job, files): (JobCommand, &mut Files),
+    signals: &mut Signals,
+) -> Result<End, Failure> {
     let terms = Terms::of(client, lease.worker());
+    let sent = match files.send((client, &lease), signals).await {
+        Err(Failure::Interrupted) => return Ok(End::Signalled(signals.first(), None)),
+        sent => sent?.map(|sent| format!(", {sent}")),
+    };
+    tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
+    let execution = Arc::new(merged_if_one(client.execution(lease.key())?).in_folder(files.folder()));
     terms.bind(follow(&execution, (client, lease), job, signals)).await
 }
 
@@ -402,7 +436,9 @@ fn hint(failure: &str) -> Option<&'static str> {
         return Some("variables of the command stand before the `--`: --env NAME=VALUE");
     }
     let is_here = program.contains('/') && Path::new(program).exists();
-    is_here.then_some("that file is on this machine; `remuda cp` copies files to a worker that you hold")
+    is_here.then_some(
+        "that file is on this machine: `remuda run . -- ..` sends its folder along, and `remuda cp` copies files",
+    )
 }
 
 fn status(exit: &ExitStatus) -> u8 {

@@ -8,7 +8,6 @@
 //!
 //! Never here: what a command does about them.
 
-use std::fs::File;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -42,8 +41,8 @@ pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
 
 /// Whether what is typed at a terminal, such as Ctrl-C, reaches this process and those that it has started.
 pub(crate) fn is_in_front() -> bool {
-    let group = File::open("/dev/tty").ok().and_then(|terminal| rustix::termios::tcgetpgrp(terminal).ok());
-    group.is_some_and(|group| group == rustix::process::getpgrp())
+    let own = procfs::process::Process::myself().and_then(|process| process.stat());
+    own.is_ok_and(|own| own.tty_nr != 0 && own.tpgid == own.pgrp)
 }
 
 /// A stream of them. The default action is off as long as the process lives.
@@ -67,6 +66,11 @@ impl Signals {
             hang_up: if ignores(&status, HANG_UP) { None } else { Some(listen(SignalKind::hangup())?) },
             first: None,
         })
+    }
+
+    /// The number of the first signal that has come.
+    pub(crate) fn first(&self) -> i32 {
+        self.first.map_or(INTERRUPT, |(signal, _)| signal)
     }
 
     /// The number of the next signal. Dropping this future loses none.

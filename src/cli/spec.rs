@@ -16,6 +16,8 @@
 //!
 //! Never here: which values are sensible; the cluster judges them.
 
+pub(crate) mod write;
+
 use std::path::Path;
 
 use prost_reflect::{
@@ -106,6 +108,11 @@ fn takes_text(message: &MessageDescriptor, path: &str) -> bool {
         (Kind::Message(below), Some(rest)) => takes_text(&below, rest),
         _ => false,
     }
+}
+
+/// Whether a setting counts bytes, and so takes `"40GiB"`.
+fn is_size(name: &str) -> bool {
+    name.ends_with("_bytes")
 }
 
 fn is_text(table: &DeTable<'_>) -> bool {
@@ -209,6 +216,7 @@ impl Reader<'_> {
             (Kind::String, _) => Err("must be a string".to_owned()),
             (Kind::Uint32, DeValue::Integer(number)) => whole(number, u32::MAX.into()).map(Value::U32),
             (Kind::Uint64, DeValue::Integer(number)) => whole(number, u64::MAX).map(Value::U64),
+            (Kind::Uint64, DeValue::String(text)) if is_size(path) => values::size(text).map(Value::U64),
             (Kind::Uint32 | Kind::Uint64, _) => Err("must be a whole number".to_owned()),
             (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
             (Kind::Bool, _) => Err("must be true or false".to_owned()),

@@ -53,5 +53,6 @@ pub(crate) async fn unread() {
 pub(crate) fn note(text: impl Display) {
     let text = text.to_string();
     let lines = escape::lines(text.trim_end()).into_owned().replace('\n', "\n       ");
+    crate::terminal::erase_status();
     remuda_daemon::log::say(&lines);
 }

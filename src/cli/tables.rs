@@ -8,18 +8,18 @@
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::cells::{facts, moment, rows, short, span, state, word};
+use crate::cells::{facts, labels, moment, rows, short, since, span, state, word};
+use crate::terminal;
 
 /// A response that people can read.
 pub(crate) trait Tabular {
     /// The text to print; empty for nothing.
     fn table(&self) -> String;
-}
 
-fn labels(labels: &std::collections::HashMap<String, String>) -> String {
-    let mut pairs: Vec<_> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
-    pairs.sort();
-    pairs.join(",")
+    /// What a terminal shows in place of it.
+    fn for_eyes(&self) -> String {
+        self.table()
+    }
 }
 
 /// A share of what there was; of nothing there is none.
@@ -71,6 +71,22 @@ impl Tabular for v1::ListWorkersResponse {
         };
         rows(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
     }
+
+    fn for_eyes(&self) -> String {
+        let row = |w: &v1::Worker| {
+            let about = match (&w.maintenance, &w.run) {
+                (Some(rests), _) if !rests.actor.is_empty() => ordered_by(rests),
+                (_, Some(run)) if run.attempt <= 1 => String::new(),
+                _ => about(w),
+            };
+            let cordoned = if w.cordon.is_some() { " (cordoned)" } else { "" };
+            let host = w.labels.get("host").cloned().unwrap_or_default();
+            let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
+            vec![short(&w.name), state(w.state()) + cordoned, since(w.since), host, w.uses.to_string(), about, others]
+        };
+        let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
+        terminal::fitted(&rows(&header, self.workers.iter().map(row)))
+    }
 }
 
 /// What a worker has before it that came back by itself.
@@ -94,7 +110,10 @@ fn worker(worker: Option<&v1::Worker>) -> String {
         ("state", state(w.state())),
         ("since", moment(w.since)),
         ("about", about(w)),
-        ("declared", word(w.declared().as_str_name(), "DECLARATION_")),
+        (
+            if terminal::shows_results() { "reported" } else { "declared" },
+            word(w.declared().as_str_name(), "DECLARATION_"),
+        ),
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
         ("ordered by", maintenance.map(ordered_by).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
@@ -133,7 +152,7 @@ one_worker! {
     ResumeWorkerResponse RetireWorkerResponse ReleaseWorkerResponse
 }
 
-fn counts(counts: Option<&v1::WorkerCounts>) -> String {
+pub(crate) fn counts(counts: Option<&v1::WorkerCounts>) -> String {
     let Some(c) = counts else { return String::new() };
     let named = [
         (c.available, "available"),
@@ -155,6 +174,10 @@ impl Tabular for v1::ListPoolsResponse {
             vec![short(&p.name), counts(p.workers.as_ref()), p.waiting.to_string(), p.generation.to_string(), about]
         };
         rows(&["POOL", "WORKERS", "WAITING", "GENERATION", "DESCRIPTION"], self.pools.iter().map(row))
+    }
+
+    fn for_eyes(&self) -> String {
+        terminal::fitted(&self.table())
     }
 }
 
@@ -204,7 +227,8 @@ impl Tabular for v1::ResumeProbeResponse {
 impl Tabular for v1::ListJobKeysResponse {
     fn table(&self) -> String {
         let row = |k: &v1::JobKey| {
-            let fenced = if k.fenced { "fenced" } else { "counted" };
+            let blocked = if terminal::shows_results() { "blocked" } else { "fenced" };
+            let fenced = if k.fenced { blocked } else { "counted" };
             vec![k.key.clone(), fenced.to_owned(), k.workers.join(" ")]
         };
         rows(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
@@ -279,6 +303,17 @@ fn result(ret: &v1::Return) -> String {
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
 }
 
+/// What became of a worker that was returned, in some words.
+pub(crate) fn verdict(ret: &v1::Return) -> String {
+    match ret.result() {
+        v1::r#return::Result::Unspecified => "being cleaned".to_owned(),
+        v1::r#return::Result::Accepted => "clean again".to_owned(),
+        v1::r#return::Result::Retired => "clean, and retired".to_owned(),
+        v1::r#return::Result::Maintenance => format!("in Maintenance: {}", ret.reason),
+        v1::r#return::Result::Lost => "lost: its host does not answer".to_owned(),
+    }
+}
+
 impl Tabular for v1::ListReturnsResponse {
     fn table(&self) -> String {
         let row = |r: &v1::Return| {
@@ -297,6 +332,20 @@ impl Tabular for v1::ListReturnsResponse {
         let header = ["WORKER", "EPOCH", "JOB", "CAUSE", "RESULT", "TOOK", "BEGAN", "STEPS"];
         rows(&header, self.returns.iter().map(row))
     }
+
+    fn for_eyes(&self) -> String {
+        let row = |r: &v1::Return| {
+            vec![
+                short(&r.worker),
+                r.job_id.clone(),
+                since(r.began_at),
+                span(r.took),
+                r.cause.to_lowercase(),
+                verdict(r),
+            ]
+        };
+        terminal::fitted(&rows(&["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"], self.returns.iter().map(row)))
+    }
 }
 
 impl Tabular for v1::GetReturnResponse {
@@ -306,7 +355,7 @@ impl Tabular for v1::GetReturnResponse {
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
             ("cause", r.cause.clone()),
-            ("result", result(r)),
+            ("result", if terminal::shows_results() { verdict(r) } else { result(r) }),
             ("evidence", r.evidence.clone()),
             ("began", moment(r.began_at)),
             ("took", span(r.took)),

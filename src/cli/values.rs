@@ -23,6 +23,13 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if read <= Duration::from_secs(days * 86_400) { Ok(read) } else { Err(format!("must be at most {days} days")) }
 }
 
+/// A number of bytes with a unit: `40GiB` and `40Gi` count by 1024, `40GB` and `40G` by 1000.
+pub(crate) fn size(text: &str) -> Result<u64, String> {
+    // The library gives its largest number for all that do not fit.
+    let read = text.trim().parse::<bytesize::ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX);
+    read.ok_or_else(|| format!("must be a size below 16 EiB, such as \"40GiB\" or \"500MB\", not {text:?}"))
+}
+
 /// A whole number within bounds.
 pub(crate) fn whole<T: TryFrom<u64>>(
     least: u64,
@@ -56,6 +63,15 @@ mod tests {
         }
         for bad in ["", "30", "-3s", "s"] {
             assert!(duration(bad).is_err_and(|why| why.contains("such as")), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_count_by_their_unit() {
+        let sizes = ["40GiB", "40 Gi", "40GB", "1.5GiB", "40"].map(|text| size(text).ok());
+        assert_eq!(sizes, [40 << 30, 40 << 30, 40_000_000_000, 3 << 29, 40].map(Some));
+        for bad in ["-1GiB", "99999999999TiB", "GiB", "", "40 gallons", "1,5GiB"] {
+            assert!(size(bad).is_err(), "{bad}");
         }
     }
 

@@ -1,41 +1,219 @@
-//! Why somebody who asked for a worker by its name did not get it: it is held, out of service, or there is none of that name.
+//! Why a job has no worker yet: the sentence of a `run` that waits, of its error, of `remuda jobs` and of `remuda pool waiting`.
 //!
-//! Never here: why a pool has no free worker; `remuda pool waiting` says that.
+//! Invariants
+//! * The cluster is asked only where somebody reads the answer: at a terminal, or once after an acquire has failed.
+//!
+//! Never here: who gets the next worker; the cluster decides that.
 
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
+use prost_types::FieldMask;
 use remuda_client::{Acquire, Client, Error, reason};
+use remuda_wire::reasons::POOL_NOT_FOUND;
 use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{GetWorkerRequest, Worker};
+use remuda_wire::v1::{GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts};
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 
-use crate::cells;
 use crate::failure::Failure;
+use crate::terminal::{self, StatusLine};
+use crate::{cells, names};
 
-/// For a question whose answer is only for people.
-const SOON: Duration = Duration::from_secs(2);
+mod limits {
+    use std::time::Duration;
 
-/// The failure of an acquire, which says what became of the worker that was named.
-pub(crate) async fn explain(client: &Client, request: &Acquire, error: Error) -> Failure {
-    if !error.is(reason::NO_AVAILABLE_WORKER) || !request.pool.contains("/workers/") {
-        return error.into();
-    }
-    let asked = client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() });
-    let why = match tokio::time::timeout(SOON, asked).await {
-        Ok(Ok(answer)) => answer.worker.as_ref().and_then(why),
-        Ok(Err(missing)) if missing.code() == Code::NotFound => Some("there is no worker of that name".to_owned()),
-        Ok(Err(_)) | Err(_) => None,
-    };
-    let Some(why) = why else { return error.into() };
-    Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into()
+    /// For a question whose answer is only for people.
+    pub(super) const SOON: Duration = Duration::from_secs(2);
+    /// Until a wait is worth a word, and between two looks at the queue.
+    pub(super) const LOOK: Duration = Duration::from_secs(1);
+    /// Waiters or workers that are looked at for a sentence: one page.
+    pub(super) const PAGE: i32 = 1000;
+    /// Labels that are named.
+    pub(super) const LABELS: usize = 12;
+    /// The longest wait that replicas of release 0.1.0 take.
+    pub(super) const HOUR: Duration = Duration::from_secs(3600);
 }
 
-fn why(worker: &Worker) -> Option<String> {
+/// How long somebody waits who can press Ctrl-C: as long as the cluster lets anybody.
+const AT_TERMINAL: Duration = Duration::from_secs(24 * 3600 - 1);
+
+/// How long a command waits for a worker: as it is told, else at a terminal until Ctrl-C.
+pub(crate) fn patience(told: Option<Duration>, elsewhere: Duration) -> Duration {
+    told.unwrap_or(if terminal::is_typed() { AT_TERMINAL } else { elsewhere })
+}
+
+/// Makes an acquire of so many workers. It says on a terminal what it waits for, and where it fails why.
+pub(crate) async fn for_workers<T>(
+    client: &Client,
+    (request, count): (&Acquire, u32),
+    acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
+    let acquired = async {
+        match acquire(request).await {
+            Err(error) if request.wait == AT_TERMINAL && is_too_long(&error) => {
+                acquire(&request.clone().wait(limits::HOUR)).await
+            }
+            acquired => acquired,
+        }
+    };
+    let error = tokio::select! {
+        acquired = acquired => match acquired {
+            Ok(acquired) => return Ok(acquired),
+            Err(error) => error,
+        },
+        never = show(client, request) => match never {},
+    };
+    let Ok(Some(why)) = timeout(limits::SOON, why_not(client, (request, count), &error)).await else {
+        return Err(error.into());
+    };
+    Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
+}
+
+/// Keeps a line on the terminal that says how the job stands in the queue.
+async fn show(client: &Client, request: &Acquire) -> Infallible {
+    if !terminal::shows_notes() {
+        return std::future::pending().await;
+    }
+    let (mut line, pool) = (StatusLine::default(), pool_of(request));
+    let (begin, holder) = (format!("waiting for a worker of {}", cells::short(pool)), crate::workers::actor());
+    loop {
+        sleep(limits::LOOK).await;
+        let asked = ListWaitersRequest { pool: pool.to_owned(), page_size: limits::PAGE, ..Default::default() };
+        let Ok(queue) = client.ask(asked).await else { continue };
+        match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
+            Some(waiter) => line.show(&format!("{begin}: {}", why_with_labels(client, waiter).await)),
+            None if queue.next_page_token.is_empty() => {}
+            None => line.show(&format!("{begin}: behind more than {} jobs", queue.waiters.len())),
+        }
+    }
+}
+
+fn pool_of(request: &Acquire) -> &str {
+    request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
+}
+
+/// Why a job waits, such as `place 3. 44 in use, 2 in Maintenance`.
+pub(crate) fn why(waiter: &Waiter) -> String {
+    let fits = waiter.fits.unwrap_or_default();
+    let (all, count) = (total(&fits), waiter.count.max(1));
+    match all {
+        0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
+        0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
+        0 => "the pool has no workers".to_owned(),
+        _ if all < count => format!("only {all} would fit, and the job wants {count} at once"),
+        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", states(&fits)),
+        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", states(&fits)),
+        _ if waiter.place == 0 => states(&fits),
+        _ => format!("place {}. {}", waiter.ahead + 1, states(&fits)),
+    }
+}
+
+/// The same, with the labels that there are where no worker has those that the job wants.
+pub(crate) async fn why_with_labels(client: &Client, waiter: &Waiter) -> String {
+    let why = why(waiter);
+    if waiter.selector.is_empty() || total(&waiter.fits.unwrap_or_default()) > 0 {
+        return why;
+    }
+    let workers = first_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);
+    let pairs = workers.iter().flatten().flat_map(|worker| &worker.labels);
+    // What the selector asks about goes first. Each host has a name, which helps only who asks for one.
+    let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
+    let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
+    let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
+    match cells::some(named, limits::LABELS) {
+        named if named.is_empty() => why,
+        named => format!("{why}. Labels there: {named}"),
+    }
+}
+
+fn total(counts: &WorkerCounts) -> u32 {
+    counts.available + counts.busy + counts.cleaning + counts.ready + counts.maintenance + counts.lost
+}
+
+fn states(counts: &WorkerCounts) -> String {
+    let named = [
+        (counts.available, "free"),
+        (counts.busy, "in use"),
+        (counts.cleaning, "being cleaned"),
+        (counts.ready, "cordoned"),
+        (counts.maintenance, "in Maintenance"),
+        (counts.lost, "lost"),
+    ];
+    let some = named.iter().filter(|(count, _)| *count > 0).map(|(count, state)| format!("{count} {state}"));
+    some.collect::<Vec<_>>().join(", ")
+}
+
+/// One field of the first workers of a pool that fit, and whether these are all.
+async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str) -> Option<(Vec<Worker>, bool)> {
+    let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE);
+    let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
+    let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
+    page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
+}
+
+/// What an acquire that has failed should know.
+async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
+    if error.is(POOL_NOT_FOUND.name) {
+        return names::other_pools(client, pool_of(request)).await;
+    }
+    if !error.is(reason::NO_AVAILABLE_WORKER) {
+        return None;
+    }
+    if request.pool.contains("/workers/") {
+        return match client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
+            Ok(answer) => answer.worker.as_ref().and_then(why_not_this),
+            Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
+        };
+    }
+    let (workers, are_all) = first_workers(client, &request.pool, &request.selector, "state").await?;
+    let are = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
+    let fits = WorkerCounts {
+        cleaning: are(State::Cleaning),
+        ready: are(State::Ready),
+        available: are(State::Available),
+        busy: are(State::Busy),
+        maintenance: are(State::Maintenance),
+        lost: are(State::Lost),
+        retired: 0,
+    };
+    let (pool, selector) = (request.pool.clone(), request.selector.clone());
+    let stuck = fits.available + fits.busy + fits.cleaning < count;
+    let waiter = Waiter { pool, selector, count, fits: Some(fits), stuck, ..Default::default() };
+    if are_all { Some(why_with_labels(client, &waiter).await) } else { None }
+}
+
+/// What became of a worker that was asked for by its name.
+fn why_not_this(worker: &Worker) -> Option<String> {
     match (worker.state(), &worker.lease) {
         (State::Busy, Some(lease)) if lease.holder.is_empty() => Some(format!("job {} has it", lease.job_id)),
         (State::Busy, Some(lease)) => Some(format!("job {} of {} has it", lease.job_id, lease.holder)),
+        (State::Ready, _) if worker.cordon.is_some() => Some("it is cordoned".to_owned()),
         // It is free by now.
         (State::Available | State::Ready, _) => None,
         (state, _) => Some(format!("it is {}", cells::state(state))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_of_a_wait_has_its_sentence() {
+        let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
+        let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
+        for (waiter, sentence) in [
+            (waiter(fits(44, 2)), "place 3. 44 in use, 2 in Maintenance"),
+            (waiter(fits(0, 0)), "the pool has no workers"),
+            (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
+            (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
+            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "none that fits is in service: 2 in Maintenance"),
+            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "only 2 would fit, and the job wants 3 at once"),
+        ] {
+            assert_eq!(why(&waiter), sentence);
+        }
     }
 }

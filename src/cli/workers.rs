@@ -1,24 +1,14 @@
-//! `worker`: looking at workers, and what operators do with them.
+//! `worker`: looking at workers.
 //!
-//! Never here: leases, see `leases.rs`.
+//! Never here: leases, see `leases.rs`; what operators do with workers, see `orders.rs`.
 
-use remuda_client::{Client, WorkerId};
-use remuda_wire::v1::{self, Then, worker::State};
+use remuda_client::Client;
+use remuda_wire::v1::{self, worker::State};
 
-use crate::args::{Context, StateWord, ThenWord, WorkerCommand, WorkerListArgs, WorkerOperationArgs};
+use crate::args::{Context, MaintenanceArgs, RetireArgs, StateWord, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
+use crate::orders::{Order, drain, order};
 use crate::{names, output};
-
-/// Makes the request of an operation from what all of them have; further fields follow.
-macro_rules! operation {
-    ($client:expr, $args:expr, $request:ident { $($field:ident = $value:expr),* }) => {{
-        let args: WorkerOperationArgs = $args;
-        let worker: WorkerId = names::worker(&$client, &args.worker).await?;
-        let actor = args.actor.unwrap_or_else(actor);
-        let request = v1::$request { name: worker.to_string(), actor, reason: args.reason, $($field: $value,)* ..Default::default() };
-        $client.write(request).await?
-    }};
-}
 
 pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
     let (client, format) = (context.client()?, context.output);
@@ -34,40 +24,17 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             let request = v1::GetWorkerHistoryRequest { name: worker.to_string(), read: None };
             output::print(format, &client.ask(request).await?)
         }
-        WorkerCommand::Cordon(args) => output::print(format, &operation!(client, args, CordonWorkerRequest {})),
-        WorkerCommand::Uncordon(args) => output::print(format, &operation!(client, args, UncordonWorkerRequest {})),
-        WorkerCommand::Resume(args) => output::print(format, &operation!(client, args, ResumeWorkerRequest {})),
-        WorkerCommand::Release(args) => output::print(format, &operation!(client, args, ReleaseWorkerRequest {})),
-        WorkerCommand::Retire(args) => {
-            let (now, epoch) = (args.now, args.lease.epoch.unwrap_or(0));
-            let answer = operation!(client, args.operation, RetireWorkerRequest { now = now, epoch = epoch });
-            output::print(format, &answer)
+        WorkerCommand::Cordon(args) => order(context, &args, Order::Cordon).await,
+        WorkerCommand::Uncordon(args) => order(context, &args, Order::Uncordon).await,
+        WorkerCommand::Resume(args) => order(context, &args, Order::Resume).await,
+        WorkerCommand::Release(args) => order(context, &args, Order::Release).await,
+        WorkerCommand::Retire(RetireArgs { operation, now, lease }) => {
+            order(context, &operation, Order::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
         }
-        WorkerCommand::Maintenance(args) => {
-            let (now, hold, epoch) = (args.now, args.hold, args.lease.epoch.unwrap_or(0));
-            let answer = operation!(
-                client,
-                args.operation,
-                SetMaintenanceRequest { now = now, hold = hold, epoch = epoch }
-            );
-            output::print(format, &answer)
+        WorkerCommand::Maintenance(MaintenanceArgs { operation, now, hold, lease }) => {
+            order(context, &operation, Order::Maintenance { now, hold, epoch: lease.epoch.unwrap_or(0) }).await
         }
-        WorkerCommand::Drain(args) => {
-            let then = match args.then {
-                ThenWord::Ready => Then::Ready,
-                ThenWord::Maintenance => Then::Maintenance,
-                ThenWord::Retired => Then::Retired,
-            };
-            let deadline = args.deadline.map(prost_types::Duration::try_from).transpose();
-            let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
-            let epoch = args.lease.epoch.unwrap_or(0);
-            let answer = operation!(
-                client,
-                args.operation,
-                DrainWorkerRequest { deadline = deadline, then = then.into(), epoch = epoch }
-            );
-            output::print(format, &answer)
-        }
+        WorkerCommand::Drain(args) => drain(context, args).await,
     }
 }
 
@@ -75,7 +42,7 @@ async fn list(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersRe
     let consistency = if args.stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable };
     let request = v1::ListWorkersRequest {
         parent: args.pool.as_deref().map(names::pool).unwrap_or_default(),
-        selector: args.selector,
+        selector: names::selector(args.host.as_deref(), &args.selector)?,
         states: args.state.into_iter().map(|s| state(s).into()).collect(),
         page_size: 1000,
         page_token: String::new(),

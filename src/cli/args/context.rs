@@ -1,16 +1,22 @@
 //! What commands about a running cluster have in common: the way to it, and how results are printed.
 //!
-//! Never here: a call.
+//! Never here: what a command asks.
 
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
+use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, ClientBuilder};
+use remuda_client::{AccessToken, Client, ClientBuilder, Patience, reason};
 use remuda_daemon::files;
+use remuda_wire::v1::GetTimeRequest;
 
-use super::Cli;
+use super::{Cli, DEFAULT_ENDPOINTS};
 use crate::failure::Failure;
 use crate::output::Format;
+use crate::{streams, terminal};
+
+/// A cluster that has not answered by then is said to be silent.
+const SILENT: Duration = Duration::from_secs(1);
 
 /// What every command about a running cluster needs.
 #[derive(Debug)]
@@ -30,7 +36,17 @@ impl Context {
         (Self { output, endpoints, ca, token_file, piped: OnceLock::new() }, command)
     }
 
+    /// A client. Calls try for ten seconds, so a person is told sooner where nothing answers.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
+        static ASKED: Once = Once::new();
+        let client = self.quiet_client()?;
+        if terminal::shows_notes() {
+            ASKED.call_once(|| drop(tokio::spawn(say_if_silent(client.clone(), self.endpoints.join(",")))));
+        }
+        Ok(client)
+    }
+
+    pub(super) fn quiet_client(&self) -> Result<Client, Failure> {
         Ok(self.client_of(&self.endpoints)?.build()?)
     }
 
@@ -68,5 +84,16 @@ impl Context {
         }
         let text = files::read(path).map_err(|error| Failure::usage(format!("{flag} -: {error}")))?;
         Ok(self.piped.get_or_init(|| text))
+    }
+}
+
+async fn say_if_silent(client: Client, endpoints: String) {
+    let asked = client.ask_with(Patience::within(SILENT), GetTimeRequest {}).await;
+    if asked.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
+        let is_here = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
+        let help = if is_here { ". To start one: `remuda dev`" } else { "" };
+        let place =
+            if endpoints == DEFAULT_ENDPOINTS { "on this machine".to_owned() } else { format!("at {endpoints}") };
+        streams::note(format_args!("remuda: no replica answers {place}; still trying{help}"));
     }
 }

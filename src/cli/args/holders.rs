@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Args, ValueEnum, ValueHint};
 
 use crate::values;
 
@@ -21,28 +21,21 @@ pub(crate) struct TerminalArgs {
     pub(crate) _interactive: bool,
     /// Only `remuda shell` gives a command a terminal
     #[arg(short = 't', long = "tty", hide = true)]
-    pub(crate) wanted: bool,
+    pub(crate) is_wanted: bool,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct RunArgs {
-    #[command(flatten)]
-    pub(crate) terminal: TerminalArgs,
-    /// Pool to lease a worker from, or POOL/WORKER for this very worker
+// Which worker is asked for, and for whom.
+#[derive(Debug, Default, Args)]
+pub(crate) struct WantedArgs {
+    /// Pool to lease a worker from, or POOL/WORKER for this very worker; by default REMUDA_POOL, or else the only pool
     #[arg(long)]
-    pub(crate) pool: String,
-    /// Id of the job, up to 128 characters, shown to operators; random by default
+    pub(crate) pool: Option<String>,
+    /// Name of the job, up to 128 characters; by default that of its program and four random letters
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// How long to wait for a free worker, at most 24h
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = values::duration)]
-    pub(crate) wait: Duration,
-    /// How long the lease lasts without renewal, 1s to 24h; renewed in the background; the pool's lease.ttl by default
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
-    pub(crate) ttl: Option<Duration>,
     /// Priority in the queue for a worker, higher first; capped at the pool's priority_max
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST))]
     pub(crate) priority: u32,
@@ -50,6 +43,53 @@ pub(crate) struct RunArgs {
     /// are blocked together when they leave workers dirty
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
+}
+
+// What comes back after a command.
+#[derive(Debug, Args)]
+pub(crate) struct FetchArgs {
+    /// File or folder to bring back to the same path here, also when the command fails; may have `*` and `**`; repeatable
+    #[arg(long = "fetch", value_name = "PATH")]
+    pub(crate) paths: Vec<PathBuf>,
+}
+
+// The worker of a further command, and the project that goes there first.
+#[derive(Debug, Args)]
+pub(crate) struct PlaceArgs {
+    #[command(flatten)]
+    held: HeldArgs,
+    /// Project to bring up to date there first, as for `remuda run`. Without WORKER it must begin with `.`, `/` or `~`
+    #[arg(value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    folder: Option<PathBuf>,
+}
+
+impl PlaceArgs {
+    /// The two apart: a first word that looks like a path is the folder.
+    pub(crate) fn split(self) -> (HeldArgs, Option<PathBuf>) {
+        let Self { mut held, folder } = self;
+        let first = held.worker.take_if(|word| folder.is_none() && word.starts_with(['.', '/', '~']));
+        (held, folder.or(first.map(PathBuf::from)))
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArgs {
+    #[command(flatten)]
+    pub(crate) terminal: TerminalArgs,
+    /// Project to send along: the files that git sees in this folder's work tree, as they are on disk. Without it the job
+    /// starts in an empty folder
+    #[arg(value_name = "FOLDER", value_hint = ValueHint::DirPath)]
+    pub(crate) folder: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) fetch: FetchArgs,
+    #[command(flatten)]
+    pub(crate) wanted: WantedArgs,
+    /// How long to wait for a free worker, at most 24h; by default at a terminal until Ctrl-C, and else 30s
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    pub(crate) wait: Option<Duration>,
+    /// How long the lease lasts without renewal, 1s to 24h; renewed in the background; the pool's lease.ttl by default
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    pub(crate) ttl: Option<Duration>,
     /// Environment variable for the command; NAME alone passes on its value from here; repeatable
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
@@ -87,7 +127,9 @@ pub(crate) struct HeldArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
     #[command(flatten)]
-    pub(crate) held: HeldArgs,
+    pub(crate) place: PlaceArgs,
+    #[command(flatten)]
+    pub(crate) fetch: FetchArgs,
     #[command(flatten)]
     pub(crate) terminal: TerminalArgs,
     /// Environment variable for the command; NAME alone passes on its value from here; repeatable
@@ -108,16 +150,17 @@ pub(crate) struct ExecArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ShellArgs {
     #[command(flatten)]
-    pub(crate) held: HeldArgs,
-    /// Lease a worker of this pool for the shell, or with POOL/WORKER this very worker, and return it afterwards
-    #[arg(long, conflicts_with = "worker")]
+    pub(crate) place: PlaceArgs,
+    /// Lease a worker of this pool for the shell, or with POOL/WORKER this very worker, and return it afterwards. If you hold
+    /// none, that is done without this flag, too
+    #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// With --pool: labels that the worker must have, in Kubernetes selector syntax
-    #[arg(long, default_value = "", hide_default_value = true, requires = "pool")]
+    /// Lease a worker with these labels, in Kubernetes selector syntax
+    #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// With --pool: how long to wait for a free worker, at most 24h
-    #[arg(long, value_name = "DURATION", default_value = "30s", requires = "pool", value_parser = values::duration)]
-    pub(crate) wait: Duration,
+    /// How long to wait for a free worker, at most 24h; by default until Ctrl-C
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    pub(crate) wait: Option<Duration>,
     /// Name of the shell under its lease: it goes on when you leave it, and the same command line attaches to it again
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
@@ -144,28 +187,15 @@ pub(crate) struct CopyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct AcquireArgs {
-    /// Pool to lease a worker from, or POOL/WORKER for this very worker
-    #[arg(long)]
-    pub(crate) pool: String,
-    /// Id of the job, up to 128 characters, shown to operators; random by default
-    #[arg(long)]
-    pub(crate) job: Option<String>,
-    /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pub(crate) selector: String,
-    /// How long to wait for a free worker, at most 24h; by default not at all, and with a command 30s
+    #[command(flatten)]
+    pub(crate) wanted: WantedArgs,
+    /// How long to wait for a free worker, at most 24h; by default at a terminal until Ctrl-C, elsewhere not at all, or 30s
+    /// with a command
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) wait: Option<Duration>,
     /// How long the lease lasts without renewal, 1s to 24h; by default 15m at a terminal, and else the pool's lease.ttl
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Priority in the queue for a worker, higher first; capped at the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST))]
-    pub(crate) priority: u32,
-    /// Label of the job; repeatable. Label `job-key`, or the one that the pool's faults.job_key names, groups jobs that
-    /// are blocked together when they leave workers dirty
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub(crate) job_label: Vec<String>,
     /// How many workers to lease, at most 64: all at once, or none; each lease gets a file of its own
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::whole::<u32>(1, 64))]
     pub(crate) count: u32,

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use crate::values;
 
@@ -29,17 +29,19 @@ pub(crate) enum PoolCommand {
     #[command(after_help = AFTER_APPLY)]
     Apply(ApplyArgs),
     /// List all pools with the number of their workers in each state
+    #[command(alias = "ls")]
     List,
-    /// Show a pool with all its settings
-    Get(PoolArgs),
+    /// Show a pool with its settings
+    Get(PoolGetArgs),
     /// Change settings of a pool; the others stay as they are
     #[command(after_help = AFTER_UPDATE)]
     Update(PoolUpdateArgs),
     /// Delete a pool; all its workers must be retired
+    #[command(alias = "rm")]
     Delete(PoolDeleteArgs),
     /// Show how often leases and returns of a pool succeed, and how long returns take
     Stats(PoolArgs),
-    /// List the jobs that wait for a worker, in the order in which they are served, and those that wait in vain
+    /// List the jobs that wait for a worker, in the order in which they are served, and why they wait
     Waiting(WaitingArgs),
     /// Show the last hour of a pool minute by minute: free workers, waiting jobs, waits and returns
     Minutes(PoolArgs),
@@ -101,6 +103,28 @@ pub(crate) struct PoolArgs {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct PoolGetArgs {
+    /// Name of the pool
+    pub(crate) pool: String,
+    /// Print a file that `remuda pool apply` takes, as on a terminal
+    #[arg(long)]
+    pub(crate) toml: bool,
+    /// In that file, also the settings that have their defaults
+    #[arg(long)]
+    pub(crate) all: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct JobsArgs {
+    /// Name of a job, to see how it stands and why it waits
+    #[arg(value_name = "NAME")]
+    pub(crate) job: Option<String>,
+    /// List jobs of this pool only
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct PoolWriteArgs {
     /// Name of the pool
     pub(crate) pool: String,
@@ -143,6 +167,7 @@ pub(crate) struct ApplyArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum WorkerCommand {
     /// List workers with their states
+    #[command(alias = "ls")]
     List(WorkerListArgs),
     /// Show a worker with its lease, or why it is out of service
     Get(WorkerArgs),
@@ -152,7 +177,7 @@ pub(crate) enum WorkerCommand {
     Cordon(WorkerOperationArgs),
     /// Undo a cordon or a drain, so that the worker is leased again
     Uncordon(WorkerOperationArgs),
-    /// Stop leasing a worker, and end its current lease at a deadline
+    /// Stop leasing a worker, and end its current lease at a deadline; for a host, wait until it is free
     Drain(DrainArgs),
     /// Take a worker out of service for repair: at once if it is free, else after its current lease
     Maintenance(MaintenanceArgs),
@@ -196,6 +221,9 @@ pub(crate) struct WorkerListArgs {
     /// List workers with these labels only, in Kubernetes selector syntax, such as 'os=linux,!gpu'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
+    /// List workers of this host only
+    #[arg(long)]
+    pub(crate) host: Option<String>,
     /// List workers in these states only, separated by commas
     #[arg(long, value_delimiter = ',', ignore_case = true)]
     pub(crate) state: Vec<StateWord>,
@@ -205,9 +233,20 @@ pub(crate) struct WorkerListArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("which").args(["workers", "host", "selector"]).required(true).multiple(true)))]
 pub(crate) struct WorkerOperationArgs {
-    /// Worker as POOL/WORKER, or its id alone where no other pool has the same
-    pub(crate) worker: String,
+    /// Workers, each as POOL/WORKER, or by its id alone where no other pool has the same
+    #[arg(value_name = "WORKER", conflicts_with_all = ["host", "selector", "pool"])]
+    pub(crate) workers: Vec<String>,
+    /// All workers of this host, by their label `host`
+    #[arg(long)]
+    pub(crate) host: Option<String>,
+    /// All workers with these labels, in Kubernetes selector syntax
+    #[arg(long)]
+    pub(crate) selector: Option<String>,
+    /// With --host or --selector: only those of this pool
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
     /// Reason for the change, recorded in the event and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
@@ -230,9 +269,10 @@ pub(crate) enum ThenWord {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) operation: WorkerOperationArgs,
-    /// End the lease after this long, but not before the time already granted to its holder
+    /// End the lease after this long, but not before the time already granted to its holder; with --host or --selector jobs may
+    /// run to their end without it
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
-    #[arg(required_unless_present = "now", conflicts_with = "now")]
+    #[arg(required_unless_present_any = ["now", "host", "selector"], conflicts_with = "now")]
     pub(crate) deadline: Option<Duration>,
     /// End the lease now and stop the job, even if its holder was granted more time
     #[arg(long)]
@@ -240,6 +280,9 @@ pub(crate) struct DrainArgs {
     /// What happens to the worker once it is free and clean
     #[arg(long, default_value = "ready", ignore_case = true)]
     pub(crate) then: ThenWord,
+    /// With --host or --selector: do not wait until the workers are free and clean
+    #[arg(long)]
+    pub(crate) no_wait: bool,
     #[command(flatten)]
     pub(crate) lease: LeaseArgs,
 }
@@ -303,6 +346,7 @@ pub(crate) struct EventsArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReturnsCommand {
     /// List returns, newest first; they are kept for a day
+    #[command(alias = "ls")]
     List(ReturnsListArgs),
     /// Show a return: its steps, what the agent found and removed, probes and measurements
     Get(ReturnGetArgs),

@@ -9,8 +9,8 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use remuda_daemon::escape;
 
-use super::Cli;
 use super::unset::without_empty;
+use super::{Cli, complete, help};
 use crate::failure::{self, Failure};
 use crate::{run, streams};
 
@@ -22,11 +22,16 @@ const OPTIONS: usize = 16;
 /// The command line, or the exit status where that is all there is to do. A variable that is empty is taken as not set: so CI
 /// systems and unit files leave what they do not know.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
-    let mut command = without_empty(Cli::command());
+    if let Some(status) = complete::answer() {
+        return Err(status);
+    }
     let words: Vec<OsString> = std::env::args_os().collect();
+    let mut command = help::for_words(without_empty(Cli::command()), &words);
     let matches = command.try_get_matches_from_mut(&words);
     let matches = matches.or_else(|error| match error.kind() {
-        ErrorKind::UnknownArgument => exec_as_by_ssh(&mut command, &words).ok_or(error),
+        ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument => {
+            exec_as_by_ssh(&mut command, &words).ok_or(error)
+        }
         _ => Err(error),
     });
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command)));
@@ -87,7 +92,7 @@ mod tests {
             let Cli { command: crate::args::Command::Exec(exec), .. } = Cli::from_arg_matches(&matches).ok()? else {
                 return None;
             };
-            Some((exec.held.worker?, exec.command.join(" ".as_ref()).into_string().ok()?))
+            Some((exec.place.split().0.worker?, exec.command.join(" ".as_ref()).into_string().ok()?))
         };
         let found = |worker: &str, command: &str| Some((worker.to_owned(), command.to_owned()));
         assert_eq!(exec("remuda exec w rsync --server -re.L . dir"), found("w", "rsync --server -re.L . dir"));

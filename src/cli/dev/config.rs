@@ -90,12 +90,9 @@ pub(super) fn agent(
     secure: Option<&Certificates>,
 ) -> Result<Plan, Failure> {
     let endpoints = BTreeMap::from([("execution", ports.executions(id))]);
-    let labels = [("arch", std::env::consts::ARCH), ("os", std::env::consts::OS)];
     let mut served = Table::new();
     served.insert("pool".to_owned(), text(&POOL));
     served.insert("name".to_owned(), text(&worker(id)));
-    served
-        .insert("labels".to_owned(), Value::Table(labels.map(|(k, v)| (k.to_owned(), text(&v))).into_iter().collect()));
     let mut table = Table::new();
     let urls = replicas.iter().map(|endpoint| text(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));

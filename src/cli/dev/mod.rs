@@ -3,7 +3,7 @@
 //! ```text
 //!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: who runs, replaced atomically
 //!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: what each was started with
-//!       └─ stdout: the client endpoints, then `ready`
+//!       └─ stdout: the client endpoints, then `ready`; on a terminal what to type next
 //! ```
 //!
 //! The pipe is each child's standard input. Nothing is written to it: it closes when this process ends, and so the
@@ -21,7 +21,6 @@ mod tokens;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -35,11 +34,12 @@ use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
 use crate::args::{DEFAULT_ENDPOINTS, DevArgs};
+use crate::cells::count;
 use crate::daemon;
 use crate::failure::Failure;
-use crate::output;
 use crate::signals::Signals;
 use crate::tables::about;
+use crate::{output, terminal};
 use children::Children;
 use ports::Ports;
 
@@ -142,10 +142,12 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
         children.start(config::replica(folder, ports, id, args.replicas, secure.as_ref())?);
     }
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
-    for endpoint in &endpoints {
+    // Programs read the endpoints, then `ready`. A person is told what to type next.
+    let is_watched = terminal::shows_results();
+    for endpoint in endpoints.iter().filter(|_| !is_watched) {
         say(endpoint);
     }
-    let mut variables = Vec::from_iter(elsewhere(&endpoints).filter(|_| io::stderr().is_terminal()));
+    let mut variables = Vec::from_iter(elsewhere(&endpoints).filter(|_| is_watched || terminal::shows_notes()));
     let (mut client, until) = (Client::builder(&endpoints), Instant::now() + limits::READY);
     if let Some(ca) = ca {
         tokens::make(folder, until).await?;
@@ -153,7 +155,7 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
     }
-    if !variables.is_empty() {
+    if !variables.is_empty() && !is_watched {
         log::say(&format!("clients need: export {}", variables.join(" ")));
     }
     let client = client.build()?;
@@ -164,9 +166,29 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     }
     wait_for_workers(&client, args.workers, until).await?;
     children.all_well();
-    log::say(&format!("console: http://{}/console/", ports.admin(1)));
-    say("ready");
+    let console = format!("http://{}/console/", ports.admin(1));
+    if is_watched {
+        say(&welcome(args, &console, &variables));
+    } else {
+        log::say(&format!("console: {console}"));
+        say("ready");
+    }
     Ok(())
+}
+
+/// What runs, and what to type next.
+fn welcome(args: &DevArgs, console: &str, variables: &[String]) -> String {
+    let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
+    let own = std::env::current_exe().ok();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).find_map(|folder| folder.join("remuda").canonicalize().ok());
+    let folder = own.as_deref().filter(|_| found != own).and_then(Path::parent);
+    let path = folder.map(|folder| format!("PATH='{}':\"$PATH\"", folder.display()));
+    let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
+    format!(
+        "{replicas} and {workers} are ready on this machine, until Ctrl-C.\nConsole: {console}\nIn another terminal:\n{exports}  \
+         remuda run -- echo hello\n  remuda run . -- make test    # in a project of yours"
+    )
 }
 
 /// The variable that leads commands to this cluster, where they would ask others without it.

@@ -39,11 +39,13 @@ use crate::signals::{GOODBYE, Signals};
 
 mod pieces;
 mod places;
+mod project;
 mod script;
 mod words;
 
 use pieces::{Pieces, Taker};
 use places::{Places, Way};
+pub(super) use project::{Files, tell};
 use words::Words;
 
 /// Pieces on their way to a worker: one is read here while others are sent, and far workers do not wait for each answer.
@@ -115,26 +117,26 @@ fn for_script(lease: &Lease, places: &Places) -> Result<(script::Place, script::
     Ok((place(from)?, place(&places.to)?))
 }
 
-/// What a thread has done: how many files it could not copy.
-type Done = io::Result<u64>;
+/// What a thread has done, and how many files it could not copy.
+type Done<T> = io::Result<(T, u64)>;
 
 /// Copies in a thread of its own: a file may be slow, and a pipe may have nobody at its other end.
-fn in_thread(
+fn in_thread<T: Send + 'static>(
     busy: Option<mpsc::Sender<()>>,
     words: &Words,
-    work: impl FnOnce(&mut Report) -> io::Result<()> + Send + 'static,
-) -> oneshot::Receiver<Done> {
+    work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
+) -> oneshot::Receiver<Done<T>> {
     let ((tell, told), words) = (oneshot::channel(), words.clone());
     std::thread::spawn(move || {
         let mut report = Report::new(move |line| words.say(line));
         let done = work(&mut report);
-        let _ = tell.send(done.map(|()| report.failures()));
+        let _ = tell.send(done.map(|done| (done, report.failures())));
         drop(busy);
     });
     told
 }
 
-async fn end_of(thread: oneshot::Receiver<Done>) -> Done {
+async fn end_of<T>(thread: oneshot::Receiver<Done<T>>) -> Done<T> {
     thread.await.unwrap_or_else(|_| Err(io::Error::other("the thread that copied has failed")))
 }
 
@@ -165,17 +167,17 @@ async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
     let (is_whole, is_received) = tokio::select! {
         // Before its input has ended: then it has failed.
         received = &mut received => (false, received?),
-        fed = feed(execution, read, reading) => (fed? == 0, received.await?),
+        fed = feed(execution, read, reading) => (fed?.1 == 0, received.await?),
     };
     words.end(!is_whole || !is_received).map(|()| true)
 }
 
-/// Writes the pieces to the worker, and says how many files are missing.
-async fn feed(
+/// Writes the pieces to the worker, and says what the thread has done.
+async fn feed<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
-    reading: oneshot::Receiver<Done>,
-) -> Result<u64, Failure> {
+    reading: oneshot::Receiver<Done<T>>,
+) -> Result<(T, u64), Failure> {
     let pieces = stream::unfold((read, 0), |(mut read, offset)| async move {
         let piece = read.recv().await?;
         let after = offset + piece.len() as u64;
@@ -184,9 +186,9 @@ async fn feed(
     let sent = pieces
         .map_ok(|(offset, piece)| async move { execution.write(offset, &piece, false).await.map_err(Failure::from) });
     let end = sent.try_buffered(CALLS).try_fold(0, |_, end| future::ready(Ok(end))).await?;
-    let missing = end_of(reading).await.map_err(|error| failure(&error))?;
+    let done = end_of(reading).await.map_err(|error| failure(&error))?;
     execution.write(end, &[], true).await?;
-    Ok(missing)
+    Ok(done)
 }
 
 /// From the worker. False: its agent copies no files.
@@ -214,7 +216,7 @@ async fn fetch(execution: &Execution, places: &Places, busy: mpsc::Sender<()>) -
     let written = end_of(writing).await;
     let is_sent = sent?;
     match written {
-        Ok(missing) => words.end(missing > 0 || !is_sent).map(|()| true),
+        Ok(((), missing)) => words.end(missing > 0 || !is_sent).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Unread),
         // The worker has said why.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {

@@ -22,7 +22,10 @@ pub(super) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Fa
             Some((name, value)) => (name, value.to_owned()),
             None => match std::env::var(set) {
                 Ok(value) => (set.as_str(), value),
-                Err(VarError::NotPresent) => continue,
+                Err(VarError::NotPresent) => {
+                    streams::note(format_args!("remuda: --env {set} has no effect: it is not set here"));
+                    continue;
+                }
                 Err(VarError::NotUnicode(_)) => {
                     streams::note(format_args!("remuda: --env {set} has no effect: its value here is not UTF-8"));
                     continue;

@@ -14,7 +14,7 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{End, JobCommand, environment, exit, explain, follow, merged_if_one, needs_no_terminal, signalled, status};
+use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, needs_no_terminal, signalled, tell};
 use crate::args::{Context, ExecArgs, HeldArgs};
 use crate::failure::Failure;
 use crate::held::{self, For};
@@ -32,16 +32,21 @@ pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
 }
 
 async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
-    needs_no_terminal(&args.terminal, &[args.held.worker.as_deref().unwrap_or_default()], &args.command)?;
+    let (place, folder) = args.place.split();
+    needs_no_terminal(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = environment(&args.env)?;
+    let mut files = Files::new(folder.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
-        held = held(context, &args.held) => held?,
+        held = held(context, &place) => held?,
         signal = signals.next() => return Ok(signalled(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_id("exec"));
-    let execution = Arc::new(merged_if_one(client.execution_with_id(lease.key(), id)?));
+    let execution = Arc::new(merged_if_one(client.execution_with_id(lease.key(), id)?).in_folder(files.folder()));
     let began = Instant::now();
+    if let Some(signal) = bring_up_to_date(&mut files, (&client, &lease), &mut signals).await? {
+        return Ok(signalled(signal));
+    }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
     let goes_on = match &ended {
@@ -56,16 +61,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
         let _ = tokio::time::timeout(crate::signals::GOODBYE, execution.signal(KILL)).await;
     }
     let ended = match ended? {
-        End::Exited(exit) => {
-            explain(&exit.status);
-            match status(&exit.status) {
-                0 if exit.missing > 0 => {
-                    let message = format!("the command succeeded, but {} bytes of its output were lost", exit.missing);
-                    return Err(Failure::other(message));
-                }
-                status => status,
-            }
-        }
+        End::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
         End::Signalled(signal, _) => signalled(signal),
     };
     let tidied = async {
@@ -75,6 +71,19 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     };
     tokio::join!(tidied, last_anew(&client, &lease, began));
     Ok(ended)
+}
+
+/// Sends what has changed of a project, if there is one. Gives the signal that has ended that.
+pub(super) async fn bring_up_to_date(
+    files: &mut Files,
+    (client, lease): (&Client, &Lease),
+    signals: &mut Signals,
+) -> Result<Option<i32>, Failure> {
+    match files.send((client, lease), signals).await {
+        Err(Failure::Interrupted) => return Ok(Some(signals.first())),
+        sent => sent?.into_iter().for_each(|sent| tell(lease, &sent)),
+    }
+    Ok(None)
 }
 
 /// The lease that is meant, renewed for as long as the client lives.

@@ -18,20 +18,22 @@ use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
-use remuda_client::{Acquire, Client, Lease};
+use remuda_client::Lease;
 use remuda_wire::v1::JobOutcome;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::Terms;
-use super::{NO_COMMAND, NOT_EXECUTABLE, exit, give_back, lost, signalled};
-use crate::args::AcquireArgs;
+use super::{NO_COMMAND, NOT_EXECUTABLE, exit, give_back, lost, program, signalled};
+use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, StoredLease};
-use crate::leases::acquire_granted;
+use crate::leases::{WAIT, acquire_granted, request};
 use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_front};
 use crate::streams::note;
+use crate::waiting;
+use crate::workers::actor;
 
 /// All signals that reach this process and do not end it.
 const PASSED_ON: [Signal; 6] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
@@ -42,11 +44,12 @@ const LOOKS: u32 = 20;
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Runs a command under a lease of its own.
-pub(crate) async fn guard(client: &Client, request: &Acquire, args: AcquireArgs) -> ExitCode {
-    exit(run_to_end(client, request, args).await)
+pub(crate) async fn guard(context: &Context, args: AcquireArgs) -> ExitCode {
+    exit(run_to_end(context, args).await)
 }
 
-async fn run_to_end(client: &Client, request: &Acquire, args: AcquireArgs) -> Result<u8, Failure> {
+async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
+    let client = &context.client()?.held_by(&actor());
     if args.count > 1 {
         return Err(Failure::usage("a command holds one worker: leave out --count, or the command"));
     }
@@ -55,8 +58,12 @@ async fn run_to_end(client: &Client, request: &Acquire, args: AcquireArgs) -> Re
     let folder = folder.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
     let file = folder.path().join("lease.json");
     let mut signals = Signals::new()?;
+    let acquired = async {
+        let times = (waiting::patience(args.wait, WAIT), args.ttl);
+        acquire_granted(client, &request(client, &args.wanted, program(&args.command), times).await?, 1).await
+    };
     let held = tokio::select! {
-        held = acquire_granted(client, request, 1) => held?,
+        held = acquired => held?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::GOODBYE).await;
             return Ok(signalled(signal));

@@ -18,25 +18,32 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use remuda_client::execution::Execution;
-use remuda_client::{Acquire, Client, Lease};
+use remuda_client::{Client, Lease};
 use remuda_wire::v1::JobOutcome;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{held, last_anew, new_id, tidy};
+use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{End, acquire, attend, exit, explain, give_back, keys, signalled, status};
-use crate::args::{Context, ShellArgs};
+use super::{End, Files, acquire, attend, exit, explain, give_back, keys, signalled, status};
+use crate::args::{Context, ShellArgs, WantedArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
-use crate::names;
 use crate::signals::{GOODBYE, HANG_UP, Signals};
 use crate::workers::actor;
+use crate::{leases, names, waiting};
 
 /// What runs unless the user names another command: the best shell that the worker has.
 const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
+
+/// What is to be opened.
+struct Shell {
+    id: Option<String>,
+    command: Vec<String>,
+    files: Files,
+}
 
 pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
     exit(run_to_end(context, args).await)
@@ -46,29 +53,39 @@ async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
+    let ShellArgs { place, pool, selector, wait, id, command } = args;
+    let (place, folder) = place.split();
+    let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
+    if wants_new && place.worker.is_some() {
+        return Err(Failure::usage("name a worker that you hold, or say which one to lease: not both"));
+    }
+    let shell = Shell { id, command, files: Files::new(folder.as_deref(), &[])? };
     let mut signals = Signals::new()?;
-    let Some(pool) = args.pool.clone() else {
-        let (client, lease) = tokio::select! {
-            held = held(context, &args.held) => held?,
+    if !wants_new {
+        let held = tokio::select! {
+            held = held(context, &place) => held,
             signal = signals.next() => return Ok(signalled(signal)),
         };
-        let began = Instant::now();
-        let ended = open(&client, lease.clone(), args, &mut signals).await;
-        last_anew(&client, &lease, began).await;
-        return ended;
-    };
+        // A shell with a name is one to come back to, under a lease that lasts.
+        let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
+        if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
+            let ((client, lease), began) = (held?, Instant::now());
+            let ended = open(&client, lease.clone(), shell, &mut signals).await;
+            last_anew(&client, &lease, began).await;
+            return ended;
+        }
+    }
     let client = context.client()?.held_by(&actor());
-    let request = Acquire::new(names::source(&pool), new_id("shell").parse()?).wait(args.wait);
-    let request = request.selector(args.selector.clone());
+    let wanted = WantedArgs { pool, selector, job: Some(names::job("shell".as_ref())), ..WantedArgs::default() };
     let lease = tokio::select! {
-        lease = acquire(&client, &request) => lease?,
+        lease = acquire(&client, &wanted, &shell.files, (waiting::patience(wait, leases::WAIT), None)) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(GOODBYE).await;
             return Ok(signalled(signal));
         }
     };
     let stored = StoredLease::new(lease.key());
-    let ended = open(&client, lease.clone(), args, &mut signals).await;
+    let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // What the last command in it ended with says nothing about a job.
     let returned = give_back(&client, &lease, (JobOutcome::Success, None), false, &mut signals).await;
@@ -79,11 +96,15 @@ async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
 }
 
 /// Opens a shell under a lease, until one of them ends.
-async fn open(client: &Client, lease: Lease, args: ShellArgs, signals: &mut Signals) -> Result<u8, Failure> {
+async fn open(client: &Client, lease: Lease, mut args: Shell, signals: &mut Signals) -> Result<u8, Failure> {
+    if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
+        return Ok(signalled(signal));
+    }
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = keys::size();
     let id = args.id.clone().unwrap_or_else(|| new_id("shell"));
-    let execution = Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns));
+    let execution =
+        Arc::new(client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.folder()));
     let command = if args.command.is_empty() { ["sh", "-c", SHELL].map(str::to_owned).to_vec() } else { args.command };
     let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());
     let env = HashMap::from([("TERM".to_owned(), terminal)]);

@@ -1,0 +1,229 @@
+//! A project on this machine: which files go to a worker with `remuda run .`.
+//!
+//! They are those that git sees, in the whole work tree: tracked and new ones, as they are on disk. `.remudaignore` leaves out more,
+//! or brings something along. Without git all files go.
+//!
+//! Invariants
+//! * Where git is there and cannot be asked, nothing is sent: what it ignores may be secret.
+//!
+//! Never here: sending them, see `run/copy/project.rs`.
+
+mod git;
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
+
+use remuda_agent::transfer::project::{FILES_MAX, Rules, Source};
+use remuda_agent::transfer::shown;
+use remuda_daemon::atomic_file::Durability;
+use remuda_daemon::files;
+use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
+
+use crate::failure::Failure;
+use crate::whole_file;
+
+/// The name of our own files in the syntax of `.gitignore`.
+const IGNORE_FILE: &str = ".remudaignore";
+/// Bytes of all such files together, and of git's that the worker does not have: they are one part of the exchange.
+const PATTERNS_MAX: usize = 1 << 20;
+
+/// A folder that somebody has named, and the project that it is in.
+#[derive(Debug, Clone)]
+pub(crate) struct Project {
+    /// The project's outermost folder.
+    pub(crate) top: PathBuf,
+    /// The way from there to the folder that was named, in which commands begin.
+    pub(crate) folder: String,
+    has_git: bool,
+}
+
+impl Project {
+    pub(crate) fn find(named: &Path) -> Result<Self, Failure> {
+        let wrong = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
+        let folder = files::locate(named).map_err(|why| wrong(&why))?;
+        let folder = fs::canonicalize(folder).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => wrong(&"no such folder; the command stands behind `--`"),
+            _ => wrong(&error),
+        })?;
+        if !folder.is_dir() {
+            return Err(wrong(&"is no folder; name that of the project, and the command behind `--`"));
+        }
+        let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
+        let is_too_much =
+            |path: &Path| path.parent().is_none() || home.as_ref().is_some_and(|home| home.starts_with(path));
+        if is_too_much(&folder) {
+            return Err(wrong(&"has your home folder in it, and is no project: name a folder below"));
+        }
+        let tree = git::work_tree(&folder)?;
+        // Some keep their whole home in git.
+        let top = tree.clone().filter(|top| !is_too_much(top)).unwrap_or_else(|| folder.clone());
+        let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
+        let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
+        Ok(Self { folder: within.to_owned(), top, has_git: tree.is_some() })
+    }
+
+    /// What tells this folder of this user on this machine from all others.
+    fn id(&self) -> blake3::Hash {
+        let mut hasher = blake3::Hasher::new();
+        hasher
+            .update(crate::workers::actor().as_bytes())
+            .update(b"\0")
+            .update(self.top.as_os_str().as_bytes())
+            .finalize()
+    }
+
+    /// Lists the files.
+    pub(crate) fn source(&self) -> Result<Source, Failure> {
+        let mut paths = if self.has_git { git::files(&self.top)? } else { Vec::new() };
+        let mut ignored = ProjectDone { git: self.has_git, ..ProjectDone::default() };
+        if self.has_git {
+            ignored.excludes = git::excludes(&self.top)?;
+        }
+        // Also those that git ignores, where they are in the way to the folder.
+        let mut folders: BTreeSet<PathBuf> = Path::new(&self.folder).ancestors().map(Path::to_owned).collect();
+        let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
+        folders.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
+        let mut rules = Rules::default();
+        for folder in folders {
+            self.read_rules(&folder, &mut rules, &mut ignored)?;
+        }
+        if !self.has_git || rules.bring_any() {
+            paths.extend(self.walk(&mut rules, &mut ignored)?);
+        }
+        paths.retain(|path| rules.ignore(as_path(path), false) != Some(true));
+        paths.extend((!self.folder.is_empty()).then(|| self.folder.clone().into_bytes()));
+        paths.sort_unstable();
+        paths.dedup();
+        if paths.len() > FILES_MAX {
+            return Err(self.too_many());
+        }
+        if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
+            > PATTERNS_MAX
+        {
+            return Err(Failure::usage(format!(
+                "the patterns of {IGNORE_FILE} and git's excludes have more than 1 MiB"
+            )));
+        }
+        let cache = cache_folder();
+        let index = cache.as_ref().map(|cache| cache.join(&self.id().to_hex()[..32]));
+        let key = cache.and_then(|cache| key(&cache)).unwrap_or_else(rand::random);
+        Ok(Source { top: self.top.clone(), paths, id: self.id().as_bytes().to_vec(), key, index, ignored })
+    }
+
+    fn too_many(&self) -> Failure {
+        Failure::usage(format!("{} has more than {FILES_MAX} files: leave some out in {IGNORE_FILE}", shown(&self.top)))
+    }
+
+    /// Reads a folder's `.remudaignore`, if it has one that is not known yet. What it cannot understand might have kept a secret here.
+    fn read_rules(&self, folder: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
+        let (name, bytes) = (folder.join(IGNORE_FILE), folder.as_os_str().as_bytes());
+        let file = self.top.join(&name);
+        if !file.is_file() || ignored.ignore_files.iter().any(|known| known.folder == bytes) {
+            return Ok(());
+        }
+        let text = files::read(&file).map_err(|error| Failure::usage(format!("{}: {error}", shown(&name))))?;
+        if text.contains('\0') {
+            return Err(Failure::usage(format!("{}: must be UTF-8, and is UTF-16 or no text", shown(&name))));
+        }
+        if let Some((line, why)) = rules.add(folder, &text).first() {
+            return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
+        }
+        ignored.ignore_files.push(IgnoreFile { folder: bytes.to_vec(), text });
+        Ok(())
+    }
+
+    /// Without git all files and empty folders, and with it those that `.remudaignore` brings along.
+    fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
+        let goes = |rules: &Rules, path: &Path, is_folder| {
+            rules.ignore(path, is_folder).map_or(!self.has_git, |ignored| !ignored)
+        };
+        let (mut found, mut open) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(folder) = open.pop() {
+            let is_wanted = folder.as_os_str().is_empty() || goes(rules, &folder, true);
+            let entries = match fs::read_dir(self.top.join(&folder)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+                Ok(entries) => entries,
+                Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(folder))))),
+            };
+            if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
+                self.read_rules(&folder, rules, ignored)?;
+            }
+            if is_wanted && entries.is_empty() && !folder.as_os_str().is_empty() {
+                found.push(folder.as_os_str().as_bytes().to_vec());
+            }
+            for entry in entries {
+                let (path, is_folder) =
+                    (folder.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                if is_folder && (rules.bring_any() || goes(rules, &path, true)) {
+                    open.push(path);
+                } else if !is_folder && goes(rules, &path, false) {
+                    found.push(path.into_os_string().into_vec());
+                }
+            }
+            if found.len() > FILES_MAX {
+                return Err(self.too_many());
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// A path that `--fetch` names, from the project's outermost folder on. It is typed as the command in `folder` would.
+pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure> {
+    let wrong = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
+    let mut path = PathBuf::from(folder);
+    for part in typed.components() {
+        match part {
+            Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
+                return Err(wrong("nothing is fetched into .git"));
+            }
+            Component::Normal(name) if name != "~" => path.push(name),
+            Component::CurDir => {}
+            Component::ParentDir if path.pop() => {}
+            _ => return Err(wrong("is outside the job's working folder: have the job copy it there")),
+        }
+    }
+    Ok(path)
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Where hashes are kept between two runs; none where nothing can be written.
+fn cache_folder() -> Option<PathBuf> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
+    let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
+    let folder = cache.join("remuda/projects");
+    fs::create_dir_all(&folder).ok().map(|()| folder)
+}
+
+/// This user's secret, with which workers sign their lists of files.
+fn key(cache: &Path) -> Option<[u8; 32]> {
+    let file = cache.join("key");
+    let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {
+        let text = uuid::Uuid::new_v4().simple().to_string();
+        whole_file::write(&file, &text, 0o600, Durability::Nothing).ok().map(|()| text)
+    });
+    Some(blake3::hash(text?.as_bytes()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_result_is_named_as_the_command_would() {
+        for (folder, typed, path) in
+            [("", "out/", "out"), ("", ".", ""), ("a/b", "../../target/*.so", "target/*.so"), ("a", "./x", "a/x")]
+        {
+            assert_eq!(result_path(folder, Path::new(typed)).ok(), Some(PathBuf::from(path)));
+        }
+        for typed in ["/etc/passwd", "../../x", "~/x", ".git/config", "b/.GIT"] {
+            assert!(result_path("a", Path::new(typed)).is_err(), "{typed}");
+        }
+    }
+}

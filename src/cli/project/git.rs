@@ -1,0 +1,116 @@
+//! What git says of a project. The program itself is asked: nothing else knows all of its settings, its index and its patterns.
+//!
+//! Never here: `.remudaignore`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use remuda_agent::transfer::shown;
+
+use super::as_path;
+use crate::failure::Failure;
+use crate::streams::note;
+
+/// Variables by which git tells a hook its repository. They would hold for submodules, too.
+const OF_HOOKS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
+
+fn git(folder: &Path, words: &[&str]) -> Result<Output, Failure> {
+    let mut command = Command::new("git");
+    for name in OF_HOOKS {
+        command.env_remove(name);
+    }
+    command.args(words).current_dir(folder).stdin(Stdio::null()).output().map_err(|error| {
+        Failure::other(format!(
+            "{} is in a git repository, and git, which says what is ignored, cannot be run: {error}",
+            shown(folder)
+        ))
+    })
+}
+
+/// What a command prints that must succeed.
+fn ask(folder: &Path, words: &[&str]) -> Result<Vec<u8>, Failure> {
+    let said = git(folder, words)?;
+    if said.status.success() {
+        return Ok(said.stdout);
+    }
+    let why = String::from_utf8_lossy(&said.stderr);
+    Err(Failure::other(format!("git cannot say which files {} has:\n{why}", shown(folder))))
+}
+
+fn path_in(mut line: Vec<u8>) -> PathBuf {
+    line.pop_if(|end| *end == b'\n');
+    OsString::from_vec(line).into()
+}
+
+/// The top of the work tree that a folder belongs to. One that git ignores belongs to none.
+pub(super) fn work_tree(folder: &Path) -> Result<Option<PathBuf>, Failure> {
+    if !folder.ancestors().any(|above| above.join(".git").exists()) {
+        return Ok(None);
+    }
+    let top = path_in(ask(folder, &["rev-parse", "--show-toplevel"])?);
+    let is_ignored = top != folder && git(folder, &["check-ignore", "--quiet", "."])?.status.success();
+    Ok(Some(top).filter(|_| !is_ignored))
+}
+
+/// The tracked files below a folder, and the new ones that are not ignored; also those of submodules and other repositories there.
+pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
+    let (mut found, mut open) = (Vec::new(), vec![Vec::new()]);
+    while let Some(repository) = open.pop() {
+        let words = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
+        let listed = ask(&top.join(as_path(&repository)), &words)?;
+        for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(entry) {
+            let path = [&repository[..], name].concat();
+            let place = || top.join(as_path(&path));
+            if !is_repository {
+                found.push(path);
+            } else if !place().is_symlink() && place().join(".git").exists() {
+                open.push([&path[..], b"/"].concat());
+            } else {
+                if place().is_dir() {
+                    note(format_args!(
+                        "remuda: submodule {} is not checked out, and arrives empty",
+                        shown(as_path(&path))
+                    ));
+                }
+                found.push(path);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The path in a line of `ls-files`, and whether it is that of a repository: `? PATH`, or `H MODE OBJECT STAGE\tPATH`.
+fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
+    if let Some(new) = line.strip_prefix(b"? ") {
+        return Some(new.strip_suffix(b"/").map_or((new, false), |repository| (repository, true)));
+    }
+    let tab = line.iter().position(|byte| *byte == b'\t')?;
+    Some((&line[tab + 1..], line.get(2..)?.starts_with(b"160000")))
+}
+
+/// The patterns of git that are in no file of the project: the user's own, then those of this clone.
+pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
+    let set = git(top, &["config", "--path", "core.excludesFile"])?;
+    let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);
+    let usual = config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
+    let own = if set.status.success() { Some(path_in(set.stdout)) } else { usual };
+    let of_clone = path_in(ask(top, &["rev-parse", "--git-path", "info/exclude"])?);
+    let texts = own.into_iter().chain([of_clone]).filter_map(|file| std::fs::read(top.join(file)).ok());
+    Ok(texts.map(|text| String::from_utf8_lossy(&text).into_owned()).collect::<Vec<_>>().join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_of_git_is_a_file_or_a_repository() {
+        assert_eq!(entry(b"H 100644 e69de29 0\ta b\tc"), Some((&b"a b\tc"[..], false)));
+        assert_eq!(entry(b"H 160000 e69de29 0\tlib"), Some((&b"lib"[..], true)));
+        assert_eq!(entry(b"? new\tone"), Some((&b"new\tone"[..], false)));
+        assert_eq!(entry(b"? clone/"), Some((&b"clone"[..], true)));
+        assert_eq!(entry(b""), None);
+    }
+}

@@ -1,0 +1,258 @@
+//! Pool settings as they are typed: the TOML that `pool apply` takes.
+//!
+//! Invariants
+//! * What is written, read again, gives the same pool.
+//!
+//! Never here: reading, see `spec.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
+use remuda_wire::convert::pool::{create_in, spec_out};
+use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
+
+use super::{DURATION, empty_spec, is_size, spec_of, word_of};
+use crate::output;
+
+/// The way to a setting: fields, each with the item that is meant where it is a list.
+type Way = Vec<(FieldDescriptor, Option<usize>)>;
+
+/// A file with this pool. Unless `all` are wanted, it has only the settings that differ from their defaults.
+pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
+    let mut message = dynamic(spec);
+    if all {
+        // The steps that follow from hooks are not to be given beside them.
+        drop_defaults(&mut message, spec, |way| {
+            way.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
+        });
+    } else {
+        drop_defaults(&mut message, spec, |_| true);
+    }
+    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
+    for (path, value) in settings(&message, "") {
+        let (table, key) = path.split_once('.').unwrap_or(("", &path));
+        let line = format!("{key} = {value}");
+        match tables.iter_mut().find(|(known, _)| known == table) {
+            Some((_, lines)) => lines.push(line),
+            None => tables.push((table.to_owned(), vec![line])),
+        }
+    }
+    let head = |table: &str| if table.is_empty() { "[[pool]]".to_owned() } else { format!("[pool.{table}]") };
+    tables
+        .iter()
+        .map(|(table, lines)| format!("{}\n{}", head(table), lines.join("\n")))
+        .collect::<Vec<_>>()
+        .join("\n\n")
+}
+
+/// The settings that differ, a line for each.
+pub(crate) fn changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
+    let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(settings(&dynamic(spec), "")));
+    let shown = |value: Option<&String>| value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "));
+    let paths: BTreeSet<_> = from.keys().chain(to.keys()).filter(|path| from.get(*path) != to.get(*path)).collect();
+    paths.into_iter().map(|path| format!("{path}: {} -> {}", shown(from.get(path)), shown(to.get(path)))).collect()
+}
+
+fn has_hooks(spec: &PoolSpec) -> bool {
+    spec.cleaning.as_ref().is_some_and(|it| it.hooks.is_some() || it.reset.is_some() || it.baseline.is_some())
+}
+
+fn dynamic(spec: &PoolSpec) -> DynamicMessage {
+    let mut message = empty_spec();
+    message.transcode_from(spec).expect("a spec is a message of its descriptor");
+    message
+}
+
+/// Leaves out each setting that a replica would fill in with the same value. It is tried, since some defaults follow from other
+/// settings: those of the cleaning's steps and times from its hooks.
+fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_go: impl Fn(&Way) -> bool) {
+    let gives_whole = |message: &DynamicMessage| {
+        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec_of(message)), ..Default::default() };
+        create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *whole)
+    };
+    loop {
+        let before = message.clone();
+        for way in ways(&before, &Way::new()).into_iter().filter(&may_go) {
+            let mut without = message.clone();
+            clear(&mut without, &way);
+            if gives_whole(&without) {
+                *message = without;
+            }
+        }
+        if *message == before {
+            return;
+        }
+    }
+}
+
+/// To each field that is set, tables before what is in them.
+fn ways(message: &DynamicMessage, above: &Way) -> Vec<Way> {
+    let mut found = Vec::new();
+    for (field, value) in message.fields() {
+        let way = |item| above.iter().cloned().chain([(field.clone(), item)]).collect::<Way>();
+        found.push(way(None));
+        let tables: Vec<_> = match value {
+            Value::List(items) => items.iter().enumerate().map(|(number, item)| (Some(number), item)).collect(),
+            value => vec![(None, value)],
+        };
+        for (item, value) in tables {
+            found.extend(table_of(value).into_iter().flat_map(|table| ways(table, &way(item))));
+        }
+    }
+    found
+}
+
+fn clear(message: &mut DynamicMessage, way: &[(FieldDescriptor, Option<usize>)]) {
+    let Some(((field, item), rest)) = way.split_first().filter(|((field, _), _)| message.has_field(field)) else {
+        return;
+    };
+    if rest.is_empty() {
+        return message.clear_field(field);
+    }
+    let value = message.get_field_mut(field);
+    let value = match item {
+        Some(item) => value.as_list_mut().and_then(|items| items.get_mut(*item)),
+        None => Some(value),
+    };
+    if let Some(Value::Message(table)) = value {
+        clear(table, rest);
+    }
+}
+
+fn table_of(value: &Value) -> Option<&DynamicMessage> {
+    value.as_message().filter(|message| message.descriptor().full_name() != DURATION)
+}
+
+/// Each setting by its dotted path, with its value as TOML.
+fn settings(message: &DynamicMessage, above: &str) -> Vec<(String, String)> {
+    let one = |(field, value): (FieldDescriptor, &Value)| {
+        let path = format!("{above}{}", field.name());
+        match table_of(value).filter(|table| table.fields().next().is_some()) {
+            Some(table) => settings(table, &format!("{path}.")),
+            None => vec![(path, toml(&field, value, true))],
+        }
+    };
+    message.fields().flat_map(one).collect()
+}
+
+/// `has_room`: it may take several lines.
+fn toml(field: &FieldDescriptor, value: &Value, has_room: bool) -> String {
+    match value {
+        Value::List(items) => {
+            let has_lines = has_room && items.iter().any(|item| table_of(item).is_some());
+            let items: Vec<String> = items.iter().map(|item| toml(field, item, false)).collect();
+            if has_lines { format!("[\n  {},\n]", items.join(",\n  ")) } else { format!("[{}]", items.join(", ")) }
+        }
+        Value::Message(message) if table_of(value).is_none() => {
+            let duration = message.transcode_to::<prost_types::Duration>().ok();
+            let duration = duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
+            text(&duration_text(duration))
+        }
+        Value::Message(table) => {
+            let pairs =
+                table.fields().map(|(field, value)| format!(" {} = {}", field.name(), toml(&field, value, false)));
+            let pairs = pairs.collect::<Vec<_>>().join(",");
+            if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
+        }
+        Value::EnumNumber(number) => match field.kind() {
+            Kind::Enum(words) => words.get_value(*number).map_or(number.to_string(), |it| text(&word_of(&words, &it))),
+            _ => number.to_string(),
+        },
+        Value::U64(bytes) if is_size(field.name()) => size(*bytes),
+        Value::String(string) => text(string),
+        other => other.to_string(),
+    }
+}
+
+/// In days at most: the library's months and years have odd lengths.
+fn duration_text(duration: Duration) -> String {
+    const DAY: u64 = 86_400;
+    let (days, rest) = (duration.as_secs() / DAY, duration - Duration::from_secs(duration.as_secs() / DAY * DAY));
+    match (days, rest.is_zero()) {
+        (0, _) => humantime::format_duration(rest).to_string(),
+        (_, true) => format!("{days}d"),
+        (_, false) => format!("{days}d {}", humantime::format_duration(rest)),
+    }
+}
+
+/// With the largest unit that leaves no rest.
+fn size(bytes: u64) -> String {
+    let units = [
+        (1 << 40, "TiB"),
+        (1_000_000_000_000, "TB"),
+        (1 << 30, "GiB"),
+        (1_000_000_000, "GB"),
+        (1 << 20, "MiB"),
+        (1_000_000, "MB"),
+    ];
+    let unit = units.into_iter().find(|(unit, _): &(u64, _)| bytes > 0 && bytes.is_multiple_of(*unit));
+    unit.map_or(bytes.to_string(), |(unit, name)| text(&format!("{}{name}", bytes / unit)))
+}
+
+/// A string of JSON is one of TOML, and has nothing that a terminal obeys.
+fn text(text: &str) -> String {
+    output::compact(&text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As a replica answers it.
+    fn made(file: &str) -> PoolSpec {
+        let spec = crate::spec::file("pools.toml".as_ref(), file)
+            .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
+            .remove(0)
+            .spec;
+        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec), ..Default::default() };
+        spec_out(&create_in(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
+    }
+
+    const TYPED: &str = r#"[[pool]]
+name = "ci"
+description = "a \"b\" \\ \u202e"
+choice = "least_used"
+max_age = "45d 1h"
+
+[pool.lease]
+ttl = "45s"
+
+[pool.cleaning]
+folders = ["/srv/{worker}"]
+hooks.pre_clean.command = ["/bin/x", "-y"]
+
+[pool.health]
+disk_free_bytes = "40GiB"
+disk_free_permille = 0
+memory_available_bytes = 1073741825
+probes = [
+  { name = "web", http = { port = 80, path = "/up" } },
+]"#;
+
+    #[test]
+    fn a_pool_is_written_as_it_was_typed() {
+        assert_eq!(file("ci", &made(TYPED), false), TYPED);
+        let plain = "[[pool]]\nname = \"ci\"";
+        assert_eq!(file("ci", &made(plain), false), plain);
+    }
+
+    #[test]
+    fn all_settings_read_again_give_the_same_pool() {
+        let steps = "[[pool]]\nname = \"ci\"\n[[pool.cleaning.steps]]\nname = \"a\"\nkind = \"stop\"";
+        for typed in [TYPED, steps, "[[pool]]\nname = \"ci\"", "[[pool]]\nname = \"ci\"\ncleaning.baseline = {}"] {
+            let spec = made(typed);
+            for all in [false, true] {
+                assert_eq!(made(&file("ci", &spec, all)), spec, "{typed}");
+            }
+            assert!(file("ci", &spec, true).contains("stop_grace = \"5s\""));
+        }
+    }
+
+    #[test]
+    fn changes_have_the_names_that_are_typed() {
+        let new = made("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
+        let said = changes(&made("[[pool]]\nname = \"ci\""), &new);
+        assert_eq!(said, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
+    }
+}
