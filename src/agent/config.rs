@@ -212,7 +212,11 @@ const KEYS: &[Key] = &[
     Key::optional("workers", Form::Tables, "Workers of this host, one table each. There must be at least one."),
     Key::required("workers.pool", ID, "Id of the worker's pool."),
     Key::required("workers.name", ID, "Name of the worker, unique among this agent's workers."),
-    Key::optional("workers.labels", Form::Table, "Labels by which acquires select workers, such as gpu = \"a100\". host, os and arch are set by default."),
+    Key::optional(
+        "workers.labels",
+        Form::Table,
+        "Labels by which acquires select workers, such as gpu = \"a100\". host, os and arch are set by default.",
+    ),
     Key::optional(
         "workers.annotations",
         Form::Table,
@@ -379,7 +383,8 @@ impl AgentConfig {
     /// Gives each worker the labels `host`, `os` and `arch`, unless it has them, or has no room for more.
     pub(crate) fn label_workers(&mut self, host: &str) {
         // The whole name is too long for a label on some clouds.
-        let host = [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));
+        let host =
+            [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));
         let own = [("host", host), ("os", Some(std::env::consts::OS)), ("arch", Some(std::env::consts::ARCH))];
         for worker in &mut self.workers {
             for (key, value) in own {

@@ -48,6 +48,7 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         pools: args.pools.iter().map(|pool| pool.trim().to_owned()).collect(),
         lifetime: lifetime.map_err(|error| Failure::usage(format!("--expires: {error}")))?,
         uses: args.uses,
+        team: args.team.unwrap_or_default(),
         ..Default::default()
     };
     let name = request.name.clone();

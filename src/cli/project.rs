@@ -9,6 +9,7 @@
 //! Never here: sending them, see `run/copy/project.rs`.
 
 mod git;
+mod key;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -37,6 +38,8 @@ pub(crate) struct Project {
     pub(crate) top: PathBuf,
     /// The way from there to the folder that was named, in which commands begin.
     pub(crate) folder: String,
+    /// Its job key, by which workers keep it.
+    pub(crate) key: String,
     has_git: bool,
 }
 
@@ -62,17 +65,9 @@ impl Project {
         let top = tree.clone().filter(|top| !is_too_much(top)).unwrap_or_else(|| folder.clone());
         let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
-        Ok(Self { folder: within.to_owned(), top, has_git: tree.is_some() })
-    }
-
-    /// What tells this folder of this user on this machine from all others.
-    fn id(&self) -> blake3::Hash {
-        let mut hasher = blake3::Hasher::new();
-        hasher
-            .update(crate::workers::actor().as_bytes())
-            .update(b"\0")
-            .update(self.top.as_os_str().as_bytes())
-            .finalize()
+        let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
+        let key = remote.as_deref().and_then(key::of_remote).unwrap_or_else(|| key::of_folder(&top, &id_of(&top)));
+        Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some() })
     }
 
     /// Lists the files.
@@ -108,9 +103,9 @@ impl Project {
             )));
         }
         let cache = cache_folder();
-        let index = cache.as_ref().map(|cache| cache.join(&self.id().to_hex()[..32]));
-        let key = cache.and_then(|cache| key(&cache)).unwrap_or_else(rand::random);
-        Ok(Source { top: self.top.clone(), paths, id: self.id().as_bytes().to_vec(), key, index, ignored })
+        let index = cache.as_ref().map(|cache| cache.join(&id_of(&self.top).to_hex()[..32]));
+        let key = cache.and_then(|cache| signing_key(&cache)).unwrap_or_else(rand::random);
+        Ok(Source { top: self.top.clone(), paths, id: id_of(&self.top).as_bytes().to_vec(), key, index, ignored })
     }
 
     fn too_many(&self) -> Failure {
@@ -189,6 +184,12 @@ pub(crate) fn result_path(folder: &str, typed: &Path) -> Result<PathBuf, Failure
     Ok(path)
 }
 
+/// What tells this folder of this user on this machine from all others.
+fn id_of(top: &Path) -> blake3::Hash {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(crate::workers::actor().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
+}
+
 fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
@@ -202,7 +203,7 @@ fn cache_folder() -> Option<PathBuf> {
 }
 
 /// This user's secret, with which workers sign their lists of files.
-fn key(cache: &Path) -> Option<[u8; 32]> {
+fn signing_key(cache: &Path) -> Option<[u8; 32]> {
     let file = cache.join("key");
     let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {
         let text = uuid::Uuid::new_v4().simple().to_string();

@@ -76,6 +76,9 @@ pub(crate) const OURS: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NO_COMMAND: u8 = 127;
 
+/// The label that has a job's key, unless a pool names another.
+const JOB_KEY: &str = "job-key";
+
 /// Commands that only a shell knows, as people type them first in a line.
 const OF_SHELLS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
 
@@ -130,6 +133,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     needs_no_terminal(&args.terminal, &place, &args.command)?;
     let env = environment(&args.env)?;
     let mut files = Files::new(args.folder.as_deref(), &args.fetch.paths)?;
+    files.no_cache = args.no_cache;
     let mut signals = Signals::new()?;
     let client = context.client()?.held_by(&actor());
     let mut wanted = args.wanted;
@@ -162,7 +166,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let exit_code = ended.and_then(code_of);
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
-    let returned = give_back(&client, &lease, (outcome, exit_code), args.wait_clean, &mut signals).await;
+    let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
+    let returned = give_back(&client, &lease, (outcome, exit_code), wait, &mut signals).await;
     // The first failure is what the user needs to know; a failed return is printed as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => Err(failure),
@@ -203,10 +208,13 @@ fn program(command: &[OsString]) -> &OsStr {
 async fn acquire(
     client: &Client,
     wanted: &WantedArgs,
-    _files: &Files,
+    files: &Files,
     times: (Duration, Option<Duration>),
 ) -> Result<Lease, Failure> {
-    let request = leases::request(client, wanted, OsStr::new(""), times).await?;
+    let mut request = leases::request(client, wanted, OsStr::new(""), times).await?;
+    if let Some(project) = files.project() {
+        request.job_labels.entry(JOB_KEY.to_owned()).or_insert_with(|| project.key.clone());
+    }
     waiting::for_workers(client, (&request, 1), async |asked| client.acquire_in_reach(asked, say_given_up).await).await
 }
 
@@ -233,7 +241,7 @@ async fn give_back(
     client: &Client,
     lease: &Lease,
     (outcome, exit_code): (JobOutcome, Option<u8>),
-    wait_clean: bool,
+    wait: Wait,
     signals: &mut Signals,
 ) -> Result<Option<i32>, Failure> {
     let worker = lease.worker();
@@ -250,16 +258,37 @@ async fn give_back(
             }
         }
     };
-    if wait_clean {
-        tokio::select! {
-            ended = client.finish_return(&name, limits::CLEAN) => { ended?; }
-            signal = signals.next() => {
-                crate::streams::note(format_args!("remuda: no longer waiting for {name}; it continues"));
-                return Ok(Some(signal));
-            }
+    let waited = async {
+        match wait {
+            Wait::No => {}
+            Wait::Caches => Terms::of(client, worker).let_caches_return(&name).await,
+            Wait::Clean => return client.finish_return(&name, limits::CLEAN).await.map(drop),
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        ended = waited => Ok(ended.map(|()| None)?),
+        signal = signals.next() => {
+            crate::streams::note(format_args!("remuda: no longer waiting for {name}; it continues"));
+            Ok(Some(signal))
         }
     }
-    Ok(None)
+}
+
+/// What is waited for, once a return has begun.
+#[derive(Debug, Clone, Copy)]
+enum Wait {
+    No,
+    /// A moment, so that the next job finds the caches.
+    Caches,
+    Clean,
+}
+
+impl Wait {
+    fn after(files: &Files) -> Self {
+        if files.project().is_some() { Self::Caches } else { Self::No }
+    }
 }
 
 /// The command to run.
@@ -283,7 +312,8 @@ async fn execute(
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
-    let execution = Arc::new(merged_if_one(client.execution(lease.key())?).in_folder(files.folder()));
+    let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
+    let execution = Arc::new(merged_if_one(execution));
     terms.bind(follow(&execution, (client, lease), job, signals)).await
 }
 

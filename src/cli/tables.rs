@@ -460,9 +460,18 @@ impl Tabular for v1::ListAccountsResponse {
         let row = |a: &v1::Account| {
             let uses = a.uses.map(|uses| uses.to_string()).unwrap_or_default();
             let (expires, created) = (moment(a.expires_at), moment(a.created_at));
-            vec![a.name.clone(), role(a), a.pools.join(","), expires, uses, created, a.created_by.clone()]
+            vec![
+                a.name.clone(),
+                role(a),
+                a.pools.join(","),
+                expires,
+                uses,
+                created,
+                a.created_by.clone(),
+                a.team.clone(),
+            ]
         };
-        rows(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY"], self.accounts.iter().map(row))
+        rows(&["ACCOUNT", "ROLE", "POOLS", "EXPIRES", "USES", "CREATED", "BY", "TEAM"], self.accounts.iter().map(row))
     }
 }
 
@@ -474,6 +483,7 @@ impl Tabular for v1::WhoAmIResponse {
         facts(vec![
             ("account", a.name.clone()),
             ("role", role(a)),
+            ("team", a.team.clone()),
             ("pools", a.pools.join(",")),
             ("expires", moment(a.expires_at)),
         ])

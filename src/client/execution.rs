@@ -83,6 +83,7 @@ pub struct Execution {
     merge_output: bool,
     terminal: Option<TerminalSize>,
     folder: String,
+    no_cache: bool,
 }
 
 /// Where the agent is; nowhere while it is silent.
@@ -114,6 +115,7 @@ impl Client {
             merge_output: false,
             terminal: None,
             folder: String::new(),
+            no_cache: false,
         })
     }
 
@@ -147,6 +149,12 @@ impl Execution {
     #[must_use]
     pub fn in_folder(self, folder: impl Into<String>) -> Self {
         Self { folder: folder.into(), ..self }
+    }
+
+    /// If this is the first command of its lease, the job begins without the caches of earlier jobs, and replaces them.
+    #[must_use]
+    pub fn without_cache(self, no_cache: bool) -> Self {
+        Self { no_cache, ..self }
     }
 
     /// Waits for so long for an agent that is not reachable, instead of [`OUT_OF_REACH`].
@@ -203,7 +211,15 @@ impl Execution {
     fn request(&self) -> ExecuteRequest {
         let (lease, execution) = self.subject();
         let (merge_output, terminal) = (self.merge_output, self.terminal);
-        ExecuteRequest { lease, execution, merge_output, terminal, folder: self.folder.clone(), ..Default::default() }
+        ExecuteRequest {
+            lease,
+            execution,
+            merge_output,
+            terminal,
+            folder: self.folder.clone(),
+            no_cache: self.no_cache,
+            ..Default::default()
+        }
     }
 
     async fn execute(&self, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {

@@ -91,6 +91,9 @@ impl State {
     fn check_accounts(&self) -> Verdict {
         let most = limits::ACCOUNTS_MAX + limits::ACCOUNTS_RESERVED;
         hold(self.accounts.len() <= most, || "there are too many accounts".into())?;
+        for (id, _) in self.teams.iter() {
+            hold(self.accounts.get(id).is_some(), || format!("{id} has a team, and is no account"))?;
+        }
         for (id, account) in self.accounts.iter() {
             let agent = id.agent();
             hold(agent.is_some() == (account.role == Role::Agent), || {

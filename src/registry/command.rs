@@ -260,12 +260,21 @@ pub enum Command {
         /// Its name.
         account: AccountId,
     },
+    /// Make an account in a team. From [`CACHES_LEVEL`](crate::limits::CACHES_LEVEL) on.
+    CreateTeamAccount {
+        /// The account.
+        account: Box<NewAccount>,
+        /// Its team.
+        team: Arc<str>,
+    },
 }
 
 impl Command {
     /// The feature level from which on it may be in the log: replicas of an earlier release cannot read it.
-    pub const fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         match self {
+            Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.placement.feature_level(),
+            Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

@@ -19,6 +19,7 @@ use crate::queue::coming;
 use crate::selector::Labels;
 use crate::time::LogTime;
 use crate::waiter::{Place, QueueKey, Waiter};
+use crate::warm::WarmIndex;
 use crate::worker::{Cause, Offer, RetiredReason, StateKind, Worker, WorkerState};
 
 /// Whose deadline it is, where it is not a worker's.
@@ -75,6 +76,7 @@ pub(crate) struct PoolIndex {
     pub(crate) failed_probes: BTreeMap<Arc<str>, BTreeSet<WorkerId>>,
     /// Workers that do not come back by themselves, by what keeps them, since when.
     pub(crate) absent: BTreeMap<Absence, BTreeSet<(LogTime, Arc<str>)>>,
+    pub(crate) warm: WarmIndex,
     /// The pool's entry among the timers.
     idle_timer: Option<LogTime>,
 }
@@ -150,6 +152,10 @@ impl IndexKeys {
 
     pub(crate) const fn class(&self) -> u32 {
         self.class
+    }
+
+    pub(crate) const fn offer(&self) -> Option<Offer> {
+        self.offer
     }
 
     pub(crate) const fn frozen(&self) -> Option<u64> {

@@ -60,6 +60,7 @@ pub mod time;
 pub mod view;
 pub mod violation;
 pub mod waiter;
+pub mod warm;
 pub mod worker;
 
 pub use apply::{Applied, ClockBehind, NewCluster, apply, apply_membership, renew};

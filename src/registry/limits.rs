@@ -99,7 +99,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// The feature level of a new group. It never changes: the first entry of a log must give the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build knows.
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 /// From this feature level on the voters of the newest membership compare their digests, below it those of the bootstrap
 /// command: release 0.1.0 does not look at memberships.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
@@ -107,6 +107,12 @@ pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
 pub const LEASE_ORDERS_LEVEL: u32 = 2;
 /// From this feature level on there are accounts.
 pub const ACCOUNTS_LEVEL: u32 = 2;
+/// From this feature level on pools have caches and choose warm workers, and the jobs of accounts have a team.
+pub const CACHES_LEVEL: u32 = 3;
+/// Caches that a worker remembers: more than most disks hold.
+pub const WARM_CACHES_MAX: usize = 4;
+/// Free workers with its cache that an acquire tries its selector on.
+pub const WARM_WORKERS_MAX: usize = 64;
 /// Accounts of agents: one for each host, and for those that were there within [`AGENT_ACCOUNT_KEPT`].
 pub const ACCOUNTS_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
 /// Room above that for all other accounts: hosts that join must not keep an operator from making one.

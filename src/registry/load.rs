@@ -13,7 +13,7 @@ use crate::changes::Changes;
 use crate::ends::Ends;
 use crate::failure_policy::Culprit;
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, SessionId, WaiterId, WorkerId};
-use crate::index::{Index, deadline};
+use crate::index::{Index, IndexKeys, deadline};
 use crate::limits;
 use crate::row::{RowError, Table as Tag, decode};
 use crate::selector::share;
@@ -100,6 +100,10 @@ impl StateLoader {
             put(&mut state.lineage, Some(()), row)
         } else if is(Tag::Account) {
             put(&mut state.accounts, parts.text().map(AccountId), row)
+        } else if is(Tag::Team) {
+            put(&mut state.teams, parts.text().map(AccountId), row)
+        } else if is(Tag::Warm) {
+            put(&mut state.warm, parts.worker(), row)
         } else {
             return None;
         })
@@ -159,6 +163,8 @@ impl State {
         self.job_keys.loaded();
         self.lineage.loaded();
         self.accounts.loaded();
+        self.teams.loaded();
+        self.warm.loaded();
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
         self.deadlines = Ends::of(self.workers.iter_slots().filter_map(end));
         self.cold.loaded();
@@ -193,6 +199,12 @@ impl State {
             }
         }
         index.fill(self.workers.iter_slots())?;
+        for (id, caches) in self.warm.iter() {
+            let worker = self.workers.get(id).ok_or_else(|| format!("caches of no worker {id}"))?;
+            if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
+                pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
+            }
+        }
         for (id, waiter) in self.waiters.iter() {
             if !index.pools.contains_key(&waiter.pool) {
                 return Err(format!("waiter {id} of no pool {}", waiter.pool));
@@ -229,6 +241,8 @@ impl State {
             self.job_keys.sum(),
             self.lineage.sum(),
             self.accounts.sum(),
+            self.teams.sum(),
+            self.warm.sum(),
             self.cold.sum(&self.workers),
         ];
         sums.into_iter().fold(0, u128::wrapping_add)

@@ -6,6 +6,8 @@
 //! Invariants
 //! * Every spec in the state has no violations.
 
+mod placement;
+
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,7 @@ use crate::limits;
 use crate::plan::{CleaningPlan, StepKind, Thresholds};
 use crate::time::{LogTime, Millis, Moment};
 use crate::violation::{Violation, Violations};
+pub use placement::{Placement, Policy};
 
 /// Bounds of the settings, each with its reason.
 pub mod bounds {
@@ -38,20 +41,10 @@ pub mod bounds {
     pub const CLEANING_ATTEMPTS_MAX: u32 = 100;
     /// Ages and retentions: a month.
     pub const AGE_MAX: Millis = Millis::hours(24 * 30);
+    /// Less holds no cache: the unit was left out.
+    pub const CACHE_BYTES_MIN: u64 = 1 << 20;
     /// Priorities above are the same as this.
     pub const PRIORITY_MAX: u32 = 1_000;
-}
-
-/// Which free worker of those that fit is chosen; ties go to the lower id.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub enum Policy {
-    /// The one whose last lease ended longest ago: spreads wear.
-    #[default]
-    LeastRecentlyUsed,
-    /// The one whose last lease ended last: warm caches, and the rest may be shut down.
-    MostRecentlyUsed,
-    /// The one with the fewest leases.
-    LeastUsed,
 }
 
 /// What a pool asks for.
@@ -59,8 +52,8 @@ pub enum Policy {
 pub struct PoolSpec {
     /// For people.
     pub description: String,
-    /// How a free worker is chosen.
-    pub policy: Policy,
+    /// How a free worker is chosen, and what it keeps for its jobs.
+    pub placement: Placement,
     /// Highest priority of an acquire; higher ones count as this.
     pub priority_max: u32,
     /// Leases.
@@ -163,7 +156,7 @@ impl Default for PoolSpec {
     fn default() -> Self {
         Self {
             description: String::new(),
-            policy: Policy::default(),
+            placement: Placement::default(),
             priority_max: 10,
             lease: LeaseRules { ttl: Millis::secs(30), max: Millis::hours(24) },
             cleaning: CleaningRules {
@@ -197,6 +190,9 @@ impl PoolSpec {
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = Violations::default();
         found.at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
+        if self.placement.cache_bytes.is_some_and(|bytes| bytes < bounds::CACHE_BYTES_MIN) {
+            found.add("cache_bytes", "must be at least 1 MiB");
+        }
         found.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
         found.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
         self.cleaning_violations(&mut found);

@@ -66,6 +66,10 @@ pub enum Table {
     Account = 15,
     /// How many workers a waiter wants, where that is more than one.
     Count = 16,
+    /// The caches that a worker has had lately, in a pool that chooses by them.
+    Warm = 17,
+    /// The team of an account that was given one.
+    Team = 18,
     /// Cold: the events of an entry, by revision.
     Event = 32,
     /// Cold: returns by (worker, return).

@@ -37,6 +37,7 @@ use crate::statistics::Statistics;
 use crate::table::Table;
 use crate::time::LogTime;
 use crate::waiter::Waiter;
+use crate::warm::CacheId;
 use crate::worker::Worker;
 
 /// The whole state of a group: what is hot, in memory.
@@ -62,6 +63,10 @@ pub struct State {
     /// Empty but in a restored cluster.
     pub(crate) lineage: Table<(), Lineage>,
     pub(crate) accounts: Table<AccountId, Account>,
+    /// Of the accounts that were given one. Each other is a team of its own.
+    pub(crate) teams: Table<AccountId, Arc<str>>,
+    /// The caches that a worker has had lately, the newest first.
+    pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     pub(crate) cold: Cold,
     pub(crate) index: Index,
     /// Classes that fit a selector, by pool: a memory of answers, without influence on them.
@@ -120,6 +125,8 @@ impl Default for State {
             job_keys: Table::new(Tag::JobKey),
             lineage: Table::new(Tag::Lineage),
             accounts: Table::new(Tag::Account),
+            teams: Table::new(Tag::Team),
+            warm: Table::new(Tag::Warm),
             cold: Cold::default(),
             index: Index::default(),
             answers: BTreeMap::new(),
@@ -165,6 +172,8 @@ impl State {
             self.job_keys.write(to),
             self.lineage.write(to),
             self.accounts.write(to),
+            self.teams.write(to),
+            self.warm.write(to),
             self.cold.settle(&self.workers, &mut self.buffer),
         ];
         self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
@@ -191,6 +200,8 @@ impl State {
             self.job_keys.changes_count(),
             self.lineage.changes_count(),
             self.accounts.changes_count(),
+            self.teams.changes_count(),
+            self.warm.changes_count(),
         ];
         self.pending.len() + self.cold.changes_count() + hot.into_iter().sum::<usize>()
     }
@@ -213,6 +224,8 @@ impl State {
             self.job_keys.movement(),
             self.lineage.movement(),
             self.accounts.movement(),
+            self.teams.movement(),
+            self.warm.movement(),
             self.cold.movement(&self.workers),
         ];
         Digest(moves.into_iter().fold(self.sum, u128::wrapping_add).to_be_bytes())
@@ -271,6 +284,8 @@ impl State {
             self.job_keys.settle(buffer),
             self.lineage.settle(buffer),
             self.accounts.settle(buffer),
+            self.teams.settle(buffer),
+            self.warm.settle(buffer),
             self.cold.settle(&self.workers, buffer),
         ];
         self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
@@ -335,6 +350,7 @@ impl State {
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.unlist_worker(&worker.agent, id);
         self.move_worker((slot, id), Some(IndexKeys::of(&worker)), None);
+        self.warm.remove(id);
         self.forget_agent(&worker.agent);
     }
 
@@ -372,6 +388,7 @@ impl State {
     }
 
     pub(crate) fn remove_account(&mut self, id: &AccountId) {
+        self.teams.remove(id);
         if let Some(at) = self.accounts.remove(id).and_then(|account| account.expires_at) {
             self.index.account_ends.remove(&(at, id.clone()));
         }
@@ -380,6 +397,7 @@ impl State {
     fn move_worker(&mut self, place: (u32, &WorkerId), before: Option<IndexKeys>, after: Option<IndexKeys>) {
         self.index.move_worker(place, before.as_ref(), after.as_ref());
         let id = place.1;
+        self.move_warm(id, before.as_ref().and_then(IndexKeys::offer), after.as_ref().and_then(IndexKeys::offer));
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");

@@ -167,6 +167,11 @@ impl State {
         self.accounts.get(id)
     }
 
+    /// The team of an account: the one that it was given, or else one of its own name.
+    pub fn team<'a>(&'a self, id: &'a AccountId) -> &'a str {
+        self.teams.get(id).map_or(id.as_str(), |team| team)
+    }
+
     /// Whether there is any account.
     pub fn has_accounts(&self) -> bool {
         self.accounts.iter().any(|(_, account)| !account.is_removed())

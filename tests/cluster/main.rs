@@ -20,6 +20,7 @@ mod access;
 mod bad;
 mod bench;
 mod busy_again;
+mod caches;
 mod checks;
 mod cluster;
 mod commands;

@@ -30,6 +30,14 @@ fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
         let (client, mut spec) = (cluster.client.clone(), pool_spec());
         spec.cleaning.as_mut().context("its steps")?.folders.push("/srv/shown".into());
         spec.priority_max = 9;
+        spec.cache_bytes = 5 << 20;
+        let (disk_free_bytes, disk_free_permille, inodes_free_permille) = (Some(7), Some(8), Some(9));
+        spec.health = Some(v1::HealthSettings {
+            disk_free_bytes,
+            disk_free_permille,
+            inodes_free_permille,
+            ..Default::default()
+        });
         let create = v1::CreatePoolRequest { pool_id: "shown".into(), spec: Some(spec), ..Default::default() };
         let made = client.write(create).await?.pool.context("a pool")?;
         ensure!(made == pool(&client).await?, "it was made as {made:?}");
@@ -135,6 +143,10 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
         probes: health.probes,
         timeout: cleaning.timeout,
         check_timeout: health.check_timeout,
+        cache_bytes: 5 << 20,
+        disk_free_bytes: 7,
+        disk_free_permille: 8,
+        inodes_free_permille: 9,
     };
     ensure!(plan == expected, "{plan:?}\nis not {expected:?}");
 
@@ -171,11 +183,15 @@ impl Held {
 }
 
 /// An acquire of the worker.
+fn job_labels() -> HashMap<String, String> {
+    HashMap::from([("team".into(), "a".into()), ("job-key".into(), "shop".into())])
+}
+
 fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
     v1::AcquireWorkerRequest {
         pool: POOL.into(),
         job_id: job.into(),
-        job_labels: HashMap::from([("team".into(), "a".into())]),
+        job_labels: job_labels(),
         secret_sha256: secret.sha256(),
         ttl: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
         holder: "tester".into(),
@@ -199,7 +215,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
         worker: WORKER.into(),
         epoch: told.epoch,
         job_id: "first".into(),
-        job_labels: HashMap::from([("team".into(), "a".into())]),
+        job_labels: job_labels(),
         deadline_ms: told.deadline_ms,
         granted_revision: told.granted_revision,
         execution_endpoint: puppet.opening().execution_endpoint.clone(),
@@ -221,6 +237,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     let mine = given.lease.context("a lease")?;
     ensure!((mine.epoch, mine.job_id.as_str(), mine.interrupted) == (told.epoch, "first", false), "{mine:?}");
     ensure!(mine.secret_sha256 == secret.sha256() && mine.folders == ["/srv/shown"], "{mine:?}");
+    ensure!(mine.cache == "a/shop", "{mine:?}");
     let settings = pool(client).await?.spec.and_then(|spec| spec.lease).context("settings")?;
     ensure!(mine.stop_grace == settings.stop_grace, "{mine:?} {settings:?}");
     Ok(Held { epoch: told.epoch, job: "first", secret })

@@ -48,6 +48,7 @@ impl Terminal {
             .args(words)
             .env("REMUDA_ENDPOINTS", &self.endpoints)
             .env("XDG_STATE_HOME", self.home.path())
+            .env("XDG_CACHE_HOME", self.home.path())
             .env("NO_COLOR", "1")
             .current_dir(self.home.path())
             .stdin(Stdio::null())

@@ -22,10 +22,28 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Between two looks at a condition.
 const LOOK: Duration = Duration::from_millis(20);
 
+/// Begins a case of [`Machine::shows`]. `typed LINES` types them at a terminal of `$COLS` columns, else 80, and prints what stays to be
+/// seen there; `raw LINES` all that is sent to it. `when LINES` waits until they succeed.
+const PROJECT: &str = r#"exec 2>&1; unset ${!GIT_@} ${!MAKE@} MFLAGS
+export LC_ALL=C GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.com
+commit() { git add -A && git commit -qm c; }
+raw() { SHELL=/bin/bash script -qec "stty cols ${COLS:-80}; $1" /dev/null; }
+typed() { raw "$1" | sed 's/\r$//; s/.*\r\x1b\[K//'; }
+when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }
+cd "$(mktemp -d -p "$HOME")" && git init -q shop 2> /dev/null && cd shop && echo x > README && commit || exit"#;
+
+/// Whether a text is this one, in which `{}` stands for any part of a line.
+fn fits(text: &str, pattern: &str) -> bool {
+    let Some((first, rest)) = pattern.split_once("{}") else { return text == pattern };
+    let Some(text) = text.strip_prefix(first) else { return false };
+    (0..=text.find('\n').unwrap_or(text.len())).filter_map(|at| text.get(at..)).any(|text| fits(text, rest))
+}
+
 /// The machine. What runs on it ends with it.
 #[derive(Debug)]
 pub(crate) struct Machine {
     endpoints: String,
+    environment: Vec<(&'static str, &'static str)>,
     dev: Option<Child>,
     folder: TempDir,
     _permit: Option<Permit>,
@@ -60,13 +78,19 @@ impl Machine {
         let folder = tempfile::Builder::new().prefix("remuda-everyday-").tempdir()?;
         std::fs::create_dir(folder.path().join("bin"))?;
         symlink(program::path(), folder.path().join("bin/remuda"))?;
-        Ok(Self { endpoints: String::new(), dev: None, folder, _permit: permit })
+        Ok(Self { endpoints: String::new(), environment: Vec::new(), dev: None, folder, _permit: permit })
     }
 
     /// One where `remuda dev` with these words is ready: one replica, which is there sooner than three, and two workers unless
     /// they say otherwise.
     pub(crate) fn with_dev(more: &[&str]) -> Result<Self> {
+        Self::with_dev_in(&[], more)
+    }
+
+    /// The same, where all programs have these variables.
+    pub(crate) fn with_dev_in(environment: &[(&'static str, &'static str)], more: &[&str]) -> Result<Self> {
         let mut machine = Self::with(Some(Permit::take()))?;
+        machine.environment.extend(environment);
         machine.start_dev(more)?;
         Ok(machine)
     }
@@ -137,7 +161,10 @@ impl Machine {
             .env("PATH", format!("{}:{path}", bin.display()))
             .env("HOME", self.folder.path())
             .env_remove("XDG_STATE_HOME")
+            .env_remove("XDG_CACHE_HOME")
+            .env_remove("REMUDA_POOL")
             .env("NO_COLOR", "1")
+            .envs(self.environment.iter().copied())
             .current_dir(self.folder.path());
         if !self.endpoints.is_empty() {
             command.env("REMUDA_ENDPOINTS", &self.endpoints);
@@ -173,6 +200,20 @@ impl Machine {
         let said = self.types(lines)?;
         ensure!(said.status.success(), "{lines}: {said:?}");
         Ok(said.out)
+    }
+
+    /// Types the lines of each case in a new git repository with one file, `README`. Output and error together must be the case's
+    /// text, where `{}` stands for any part of a line. All cases are tried.
+    pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
+        let mut failed = Vec::new();
+        for (name, lines, expected) in cases {
+            let said = self.types(&format!("{PROJECT}\n{lines}"))?.out;
+            if !fits(&said, expected) {
+                failed.push(format!("{name}: it printed\n{said}\nand not\n{expected}"));
+            }
+        }
+        ensure!(failed.is_empty(), "{}", failed.join("\n"));
+        Ok(())
     }
 }
 

@@ -7,6 +7,7 @@
 
 mod backups;
 mod by_hand;
+mod caches;
 mod certificates;
 mod copies;
 mod environment;
@@ -20,6 +21,7 @@ mod leases;
 mod log_readers;
 mod machine;
 mod many_clients;
+mod orders;
 mod output;
 #[path = "../cluster/permit.rs"]
 mod permit;
@@ -29,8 +31,11 @@ mod pipes;
 mod ports;
 #[path = "../cluster/program.rs"]
 mod program;
+mod projects;
 mod replicas;
+mod results;
 mod services;
+mod sessions;
 mod several_devs;
 mod shell;
 mod statuses;

@@ -11,10 +11,12 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use remuda_wire::v1::CleaningPlan;
 use rustix::fs::AtFlags;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::caches;
 use super::files::names;
 use super::walk::{Walker, is_low};
 use crate::folders::aside;
@@ -41,21 +43,57 @@ pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop
     }
 }
 
-/// Deletes while the disk is low, so that a worker is not measured with what is nobody's. That may take as long as `control` says.
-pub(super) fn make_room(host: &Host, control: &Control) -> Result<(), StepError> {
+/// What a pool asks to be free on a worker's disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct FreeDisk {
+    bytes: u64,
+    permille: u64,
+    inodes_permille: u64,
+}
+
+impl FreeDisk {
+    pub(super) fn of(plan: &CleaningPlan) -> Self {
+        Self {
+            bytes: plan.disk_free_bytes,
+            permille: plan.disk_free_permille,
+            inodes_permille: plan.inodes_free_permille,
+        }
+    }
+
+    /// Whether less than twice that is free: the next job needs room, too.
+    fn is_short(self, folder: impl AsFd) -> bool {
+        let below =
+            |free: u64, all: u64, permille: u64| u128::from(free) * 500 < u128::from(all) * u128::from(permille);
+        rustix::fs::fstatvfs(folder).is_ok_and(|disk| {
+            disk.f_bavail.saturating_mul(disk.f_frsize) / 2 < self.bytes
+                || below(disk.f_bavail, disk.f_blocks, self.permille)
+                || below(disk.f_favail, disk.f_files, self.inodes_permille)
+        })
+    }
+}
+
+/// Deletes while the disk is low, so that a worker is not measured with what is nobody's, nor taken out of use for its caches. That
+/// may take as long as `control` says.
+pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Result<(), StepError> {
     let Some(state) = open::open_folder(host.state(), host.capabilities().openat2)? else { return Ok(()) };
-    if !is_low(&state) {
+    if !is_low(&state) && !least.is_short(&state) {
         return Ok(());
     }
-    match delete(host, control, |walker| walker) {
-        Ok(()) | Err(StepError::TimedOut) => {}
-        Err(error) => return Err(error),
+    let is_short = || {
+        if least.is_short(&state) || is_low(&state) {
+            // btrfs counts what was deleted as free only then.
+            rustix::fs::syncfs(&state)?;
+        }
+        Ok(least.is_short(&state))
+    };
+    let deleted = delete(host, control, |walker| walker).and_then(|()| match least.is_short(&state) {
+        true => caches::make_room(host, control, is_short),
+        false => Ok(()),
+    });
+    match deleted {
+        Ok(()) | Err(StepError::TimedOut) => Ok(is_short().map(drop)?),
+        Err(error) => Err(error),
     }
-    if is_low(&state) {
-        // btrfs counts what was deleted as free only then.
-        rustix::fs::syncfs(&state).map_err(std::io::Error::from)?;
-    }
-    Ok(())
 }
 
 /// Deletes all that is closed, of every worker. An error out of time, cancelled, or where a folder cannot be read.

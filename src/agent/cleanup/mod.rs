@@ -33,6 +33,7 @@ use crate::processes::{Control, EVIDENCE_BYTES, StepError, Target, cut, duration
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::{failpoint, folders, health, mutant};
 
+pub(crate) mod caches;
 mod files;
 mod ipc;
 pub(crate) mod later;
@@ -125,7 +126,7 @@ async fn run_here(
     let (mut steps, mut shared) = carry_out(plan, target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
-        make_room(target, deadline, cancel).await;
+        make_room(plan, target, deadline, cancel).await;
     }
     let check = health::Check::begin(plan, target);
     let probes = match failed.clone() {
@@ -160,10 +161,11 @@ async fn run_here(
 }
 
 /// Deletes on a low disk what earlier jobs have left, for half of the time that is there.
-async fn make_room(target: &Target, deadline: Instant, cancel: &CancellationToken) {
+async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let (host, control) =
         (Arc::clone(target.roots.host()), Control::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
-    let made = tokio::task::spawn_blocking(move || later::make_room(&host, &control)).await;
+    let least = later::FreeDisk::of(plan);
+    let made = tokio::task::spawn_blocking(move || later::make_room(&host, least, &control)).await;
     if let Ok(Err(error)) = made {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete what earlier jobs have left");
     }

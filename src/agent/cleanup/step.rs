@@ -16,7 +16,7 @@ use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use tokio_util::sync::CancellationToken;
 
-use super::{files, ipc, limits, marker, owned, reset, sockets, unmount};
+use super::{caches, files, ipc, limits, marker, owned, reset, sockets, unmount};
 use crate::host::reach::Reach;
 use crate::os::mounts::Stacks;
 use crate::processes::{Control, Scope, StepError, Tally, Target};
@@ -38,6 +38,8 @@ struct BlockingStep {
     wanted: SnapshotScope,
     /// Files are to be deleted before the disk is looked at.
     whole: bool,
+    /// What the worker keeps of its jobs' caches.
+    cache_bytes: u64,
     control: Control,
 }
 
@@ -153,7 +155,16 @@ impl BlockingStep {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::STEP);
         let (folders, wanted) = (plan.folders.clone(), SnapshotScope::by(plan));
         let (wanted, whole) = (wanted.of_kind(kind), wanted.bounds_growth());
-        Self { target: target.clone(), kind, grace, folders, wanted, whole, control: control.clone() }
+        Self {
+            target: target.clone(),
+            kind,
+            grace,
+            folders,
+            wanted,
+            whole,
+            cache_bytes: plan.cache_bytes,
+            control: control.clone(),
+        }
     }
 
     async fn carry_out(self, beside: bool) -> (Result<(), StepError>, Tally) {
@@ -204,6 +215,7 @@ impl BlockingStep {
             Kind::Files => {
                 failpoint::hit("agent.clean.before_files");
                 let claim = marker::note_before_removal(roots, run);
+                caches::keep(roots, run, self.cache_bytes, tally);
                 files::remove_leases(roots, run, (&self.control, self.whole), tally)?;
                 if let Some(claim) = claim {
                     // On a full disk there is room for it only now.

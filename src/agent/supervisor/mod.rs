@@ -120,6 +120,10 @@ pub struct JobSpec {
     pub digest: String,
     /// The pool's further folders, as the pool names them.
     pub folders: Vec<String>,
+    /// Whose caches the lease gets; empty for none.
+    pub cache: String,
+    /// It begins with empty ones.
+    pub no_cache: bool,
 }
 
 /// What came of starting a job.

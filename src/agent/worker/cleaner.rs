@@ -13,12 +13,13 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cleanup;
+use crate::cleanup::caches::Tending;
 use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
 use crate::residue::baseline;
 use crate::worker::state::CleaningRun;
+use crate::{cleanup, folders};
 
 /// What carries out a run.
 pub trait Cleaner: Send + Sync + 'static {
@@ -33,6 +34,9 @@ pub trait Cleaner: Send + Sync + 'static {
 
     /// The registry has accepted the run's receipt: the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
+
+    /// The worker is never leased again.
+    fn retired(&self, _worker: &str) {}
 }
 
 /// The cause of a run that an operator asked for.
@@ -43,14 +47,17 @@ pub(crate) struct HostCleaner {
     host: Arc<Host>,
     /// Has what was set aside deleted.
     deletes: Arc<Notify>,
+    caches: Arc<Tending>,
 }
 
 impl HostCleaner {
-    /// One with a task beside it, among `tasks`, that deletes until `stop` what cleaning has set aside.
+    /// One with tasks beside it, among `tasks`, that until `stop` delete what cleaning has set aside, and look after caches.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletes = Arc::new(Notify::new());
         tasks.spawn(later::delete_beside_jobs(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
-        Arc::new(Self { host: Arc::clone(host), deletes })
+        let caches = Arc::new(Tending::default());
+        tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
+        Arc::new(Self { host: Arc::clone(host), deletes, caches })
     }
 }
 
@@ -63,7 +70,7 @@ impl Cleaner for HostCleaner {
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
         let (roots, worker) = (self.host.roots(worker), worker.to_owned());
         let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED);
-        let (job, deletes) = (assigned.job_id.clone(), Arc::clone(&self.deletes));
+        let (job, deletes, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletes), Arc::clone(&self.caches));
         Box::pin(async move {
             let roots =
                 roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's folder")).ok()?;
@@ -79,15 +86,27 @@ impl Cleaner for HostCleaner {
                         "cannot save what the operator has accepted: it will count as residue again"
                     );
                 }
+                // The files of a job were left for a person to look at: it was reported broken, or held.
+                let was_left = resumed && looked.epochs().is_ok_and(|epochs| !epochs.is_empty());
+                if was_left && let Err(error) = folders::caches::drop_all(&looked) {
+                    tracing::warn!(worker = looked.worker(), %error, "cannot drop the worker's caches");
+                }
                 oom::begin(&looked, resumed)
             });
             if let Err(error) = decided.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
-            let receipt = cleanup::run(&plan, &Target { roots, run, job }, cancel).await;
+            let receipt = cleanup::run(&plan, &Target { roots: roots.clone(), run, job }, cancel).await;
+            caches.ask(&roots, plan.cache_bytes);
             deletes.notify_one();
             receipt.inspect_err(|why| tracing::info!(worker, run, ?why, "cleaning run ended without a receipt")).ok()
         })
+    }
+
+    fn retired(&self, worker: &str) {
+        if let Ok(roots) = self.host.roots(worker) {
+            self.caches.ask(&roots, 0);
+        }
     }
 
     fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {

@@ -222,6 +222,8 @@ impl Executions {
             input: request.input,
             merge_output: request.merge_output,
             folders: assigned.folders,
+            cache: assigned.cache,
+            no_cache: request.no_cache,
         };
         match start_job(&lease, &spec).await {
             Ok(started) => Ok(started),

@@ -1,7 +1,7 @@
 //! The start of a job: on a clean worker, what is there is noted first, so that cleaning can tell what the job has left.
 //!
 //! ```text
-//!   further folders allowed ──> user settled ──> baseline, real paths noted ──> supervisor
+//!   further folders allowed ──> user settled ──> baseline, real paths noted ──> caches ──> supervisor
 //! ```
 //!
 //! Invariants
@@ -9,10 +9,11 @@
 //!
 //! Never here: whether the worker may have a job.
 
-use crate::folders::links;
+use crate::folders::{caches, links};
 use crate::host::Lease;
 use crate::residue::baseline;
-use crate::supervisor::{JobSpec, StartError, StartOutcome};
+use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
+use crate::transfer::Task;
 use crate::{folders, supervisor};
 
 /// Starts an execution of a lease. Returns once its supervisor has taken it on; to be repeated after any failure or crash.
@@ -28,5 +29,16 @@ pub(crate) async fn start_job(lease: &Lease, job: &JobSpec) -> Result<StartOutco
         baseline::before_a_job(lease.roots(), &folders)?;
         links::note(lease.roots(), &job.folders, &folders)?;
     }
+    if let Err(error) = bring_caches(lease, job, first) {
+        tracing::warn!(worker = lease.roots().worker(), %error, "the job begins without some of its caches");
+    }
     supervisor::start(lease, job, folders).await
+}
+
+fn bring_caches(lease: &Lease, job: &JobSpec, first: bool) -> std::io::Result<()> {
+    let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
+    if first && !job.cache.is_empty() && caches::are_possible(lease.roots()) {
+        caches::take(lease, &job.cache, (!job.no_cache, is_project))?;
+    }
+    if is_project { caches::note_project(lease) } else { Ok(()) }
 }

@@ -148,6 +148,9 @@ impl WorkerTask {
     async fn act(&mut self, action: Action) -> bool {
         match action {
             Action::Persist(facts) => {
+                if facts.retired.is_some() {
+                    self.context.cleaner.retired(&self.name);
+                }
                 let cleans = facts.epoch == 0 && facts.retired.is_none();
                 return self.persist(facts, cleans).await;
             }

@@ -22,10 +22,12 @@ pub(crate) enum AccountCommand {
     #[command(after_help = AFTER_CREATE)]
     Create(AccountCreateArgs),
     /// List accounts with their roles and pools
+    #[command(alias = "ls")]
     List,
     /// Show whose access token this is
     Whoami,
     /// Remove an account; no replica accepts its access token any more
+    #[command(alias = "rm")]
     Remove(AccountArgs),
 }
 
@@ -45,6 +47,9 @@ pub(crate) struct AccountCreateArgs {
     /// Its pools, separated by commas; `gpu-*` stands for all whose names begin so
     #[arg(long, value_name = "POOL", value_delimiter = ',', default_value = "*")]
     pub(crate) pools: Vec<String>,
+    /// Its team: the jobs of a team share their caches. By default the account is a team of its own
+    #[arg(long)]
+    pub(crate) team: Option<String>,
     /// Time until the access token expires; by default it does not
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) expires: Option<Duration>,

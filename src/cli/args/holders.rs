@@ -40,7 +40,7 @@ pub(crate) struct WantedArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST))]
     pub(crate) priority: u32,
     /// Label of the job; repeatable. Label `job-key`, or the one that the pool's faults.job_key names, groups jobs that
-    /// are blocked together when they leave workers dirty
+    /// share caches, and are blocked together when they leave workers dirty. A project has one by default
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
 }
@@ -90,6 +90,9 @@ pub(crate) struct RunArgs {
     /// How long the lease lasts without renewal, 1s to 24h; renewed in the background; the pool's lease.ttl by default
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     pub(crate) ttl: Option<Duration>,
+    /// Begin without what the worker keeps of earlier jobs with this job key, and replace it
+    #[arg(long)]
+    pub(crate) no_cache: bool,
     /// Environment variable for the command; NAME alone passes on its value from here; repeatable
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,

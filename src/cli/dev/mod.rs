@@ -49,6 +49,8 @@ mod limits {
 
     /// From the first start until every worker is Available, on a loaded machine.
     pub(super) const READY: Duration = Duration::from_secs(180);
+    /// What each worker keeps of caches: a project with what is built from it.
+    pub(super) const CACHE: u64 = 10 << 30;
     /// Between two looks at what is not ready yet.
     pub(super) const LOOK: Duration = Duration::from_millis(50);
 }
@@ -217,7 +219,8 @@ async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Res
 
 async fn make_pool(client: &Client, until: Instant) -> Result<(), Failure> {
     loop {
-        let spec = PoolSpec { description: "made by remuda dev".to_owned(), ..Default::default() };
+        let spec =
+            PoolSpec { description: "made by remuda dev".to_owned(), cache_bytes: limits::CACHE, ..Default::default() };
         let request = CreatePoolRequest { pool_id: POOL.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {
             Ok(_) => return Ok(()),

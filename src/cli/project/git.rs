@@ -90,6 +90,15 @@ fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
     Some((&line[tab + 1..], line.get(2..)?.starts_with(b"160000")))
 }
 
+/// The address of the remote `origin`, or else of the first one.
+pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
+    let said = git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
+    let said = String::from_utf8_lossy(&said);
+    let mut remotes = said.lines().filter_map(|line| line.split_once(' '));
+    let origin = remotes.clone().find(|(name, _)| *name == "remote.origin.url");
+    Ok(origin.or_else(|| remotes.next()).map(|(_, address)| address.to_owned()))
+}
+
 /// The patterns of git that are in no file of the project: the user's own, then those of this clone.
 pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
     let set = git(top, &["config", "--path", "core.excludesFile"])?;

@@ -59,7 +59,7 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
     let places = Places::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
     let (client, mut lease) = hold(context, &HeldArgs { worker: places.worker.clone(), file: args.file })?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals };
+    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match places.way {
         // It leaves nothing here.
         Way::ToWorker => send(execution, &places).await,
@@ -69,7 +69,7 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
         return Ok(());
     }
     let (from, to) = for_script(&lease, &places)?;
-    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals };
+    let mut copy = Attempt { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, _| match places.way {
         Way::ToWorker => script::send(execution, &from, &to).await,
         Way::FromWorker => script::fetch(execution, &from, &to).await,
@@ -82,6 +82,8 @@ struct Attempt<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
     signals: &'a mut Signals,
+    /// It may be the first command of a job that begins without caches.
+    no_cache: bool,
 }
 
 impl Attempt<'_> {
@@ -90,7 +92,7 @@ impl Attempt<'_> {
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let execution = self.client.execution_with_id(self.lease.key(), new_id("cp"))?;
+        let execution = self.client.execution_with_id(self.lease.key(), new_id("cp"))?.without_cache(self.no_cache);
         let (busy, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;

@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::Terms;
-use super::{NO_COMMAND, NOT_EXECUTABLE, exit, give_back, lost, program, signalled};
+use super::{NO_COMMAND, NOT_EXECUTABLE, Wait, exit, give_back, lost, program, signalled};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, StoredLease};
@@ -78,7 +78,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
-        let returned = give_back(client, &lease, (outcome, status), false, &mut signals).await;
+        let returned = give_back(client, &lease, (outcome, status), Wait::No, &mut signals).await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return Err(failure),
             (Err(_), Err(second)) => second.print(),

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::exec::{bring_up_to_date, held, last_anew, new_id, tidy};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{End, Files, acquire, attend, exit, explain, give_back, keys, signalled, status};
+use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, signalled, status};
 use crate::args::{Context, ShellArgs, WantedArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
@@ -88,7 +88,7 @@ async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
     let ended = open(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // What the last command in it ended with says nothing about a job.
-    let returned = give_back(&client, &lease, (JobOutcome::Success, None), false, &mut signals).await;
+    let returned = give_back(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,

@@ -1,7 +1,8 @@
-//! What a pool grants its jobs, as far as their callers must know: how long a lease lasts at most, and how long a job may take to end.
+//! What a pool grants its jobs, as far as their callers must know: how long a lease lasts at most, how long a job may take to end,
+//! and whether caches are kept.
 //!
 //! Invariants
-//! * The cluster is asked only where that matters: a job of a second costs it no call.
+//! * The cluster is asked only where that matters: a job of a second without a project costs it no call.
 //!
 //! Never here: ending a job or a lease.
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use remuda_client::{Client, Error, WorkerId};
 use remuda_wire::reasons;
-use remuda_wire::v1::{GetPoolRequest, LeaseSettings};
+use remuda_wire::v1::{GetPoolRequest, LeaseSettings, PoolSpec};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::failure::Failure;
@@ -27,6 +28,8 @@ mod limits {
     pub(super) const NOTICE: Duration = Duration::from_secs(15 * 60);
     /// How much earlier a lease can end by the cluster's clock than by ours.
     pub(super) const CLOCKS: Duration = Duration::from_secs(2);
+    /// For a worker with caches to be clean again. Without hooks that takes a tenth of it.
+    pub(super) const CACHES: Duration = Duration::from_secs(1);
     /// For one answer of the cluster.
     pub(super) const ASK: Duration = Duration::from_secs(5);
 }
@@ -45,9 +48,25 @@ impl Terms {
     }
 
     /// None where the cluster does not say: it is away, or the caller may not ask.
-    async fn ask(&self) -> Option<LeaseSettings> {
+    async fn spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
-        timeout(limits::ASK, self.client.ask(request)).await.ok()?.ok()?.pool?.spec?.lease
+        timeout(limits::ASK, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
+    }
+
+    async fn ask(&self) -> Option<LeaseSettings> {
+        self.spec().await?.lease
+    }
+
+    /// Waits a moment for the end of this return, where the pool keeps caches. Else the next line of a script would find the worker
+    /// with its caches in cleaning, and get a cold one.
+    pub(super) async fn let_caches_return(self, name: &str) {
+        let wait = async {
+            if self.spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
+                // How it ends is not this job's matter.
+                let _ = self.client.wait_return(name, limits::CACHES).await;
+            }
+        };
+        let _ = timeout(limits::CACHES, wait).await;
     }
 
     /// Waits for as long as a job may take to end, from now on.

@@ -53,6 +53,10 @@ pub const SERVER: &[&str] = &[
 
 /// Places of an agent and its supervisors, all beginning with `agent.`.
 pub const AGENT: &[&str] = &[
+    "agent.cache.after_part_kept",
+    "agent.cache.after_part_taken",
+    "agent.cache.after_taken",
+    "agent.cache.before_kept",
     "agent.clean.after_files",
     "agent.clean.after_hook",
     "agent.clean.after_ipc",

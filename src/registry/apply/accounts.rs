@@ -9,6 +9,8 @@
 //!
 //! Never here: whether the caller may; the server decides that.
 
+use std::sync::Arc;
+
 use crate::account::{Account, Role};
 use crate::command::NewAccount;
 use crate::id::{AccountId, AgentId, SecretHash};
@@ -20,9 +22,9 @@ use crate::violation::Violations;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    pub(super) fn create_account(&mut self, new: &NewAccount) -> Result<Outcome, Refusal> {
-        self.judge_accounts_level()?;
-        judge(new)?;
+    pub(super) fn create_account(&mut self, new: &NewAccount, team: Option<&Arc<str>>) -> Result<Outcome, Refusal> {
+        self.judge_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
+        judge(new, team)?;
         let (id, now) = (&new.account, self.now());
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
         if known.is_some_and(|known| known.secret != new.secret) {
@@ -49,11 +51,14 @@ impl Entry<'_> {
         let (secret, role, pools, uses) = (new.secret, new.role, new.pools.clone(), new.uses);
         let account = Account { secret, role, pools, expires_at, uses, actor: new.actor.clone(), made: self.moment };
         self.state.put_account(id, account);
+        if let Some(team) = team {
+            self.state.teams.put(id.clone(), team.clone());
+        }
         Ok(Outcome::AccountMade { account: id.clone() })
     }
 
     pub(super) fn remove_account(&mut self, id: &AccountId) -> Result<Outcome, Refusal> {
-        self.judge_accounts_level()?;
+        self.judge_level(limits::ACCOUNTS_LEVEL)?;
         let (known, agent) = (self.state.accounts.get(id).is_some_and(|known| !known.is_removed()), id.agent());
         // The key of an agent is believed without an account too, where the agent was there before accounts were.
         let believed =
@@ -78,11 +83,6 @@ impl Entry<'_> {
         if self.make_room_for_account(Role::Agent).is_ok() {
             self.state.put_account(id, Account::removed(self.moment, expires_at));
         }
-    }
-
-    fn judge_accounts_level(&self) -> Result<(), Refusal> {
-        let (current, needed) = (self.state.feature_level(), limits::ACCOUNTS_LEVEL);
-        if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
     }
 
     /// Refuses a key that is not the one of an agent that is known; one without a key may have a new one.
@@ -127,8 +127,9 @@ impl Entry<'_> {
 }
 
 /// Refuses an account whose fields break their bounds.
-fn judge(new: &NewAccount) -> Result<(), Refusal> {
+fn judge(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
+    team.into_iter().for_each(|team| violations.name("team", team, limits::NAME_BYTES_MAX));
     violations.name("name", new.account.as_str(), limits::ID_BYTES_MAX);
     if (new.role == Role::Agent) != new.account.agent().is_some() {
         violations.add("name", "must begin with agents/ for an agent, and for no other account");

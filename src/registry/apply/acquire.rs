@@ -46,7 +46,7 @@ impl Entry<'_> {
         let (pending, spec) = (pool.grants_pending, pool.spec.clone());
         self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
         let (holder, place) = (holder(acquire, &spec, mark), self.place(acquire, &spec));
-        let free = if pending { None } else { self.choose(acquire, place) };
+        let free = if pending { None } else { self.choose(acquire, place, &spec) };
         let free = free.filter(|_| !self.moment.revision.0.is_multiple_of(32) || !self.state.acts(Mutant::FalseEmpty));
         if let Some(worker) = free {
             let epoch = self.grant(&worker, holder);
@@ -68,12 +68,9 @@ impl Entry<'_> {
         count: u32,
         mark: Option<&RequestMark>,
     ) -> Result<Outcome, Refusal> {
-        let current = self.state.feature_level();
-        if current < limits::COUNT_LEVEL {
-            return Err(Refusal::LevelTooLow { current, needed: limits::COUNT_LEVEL });
-        }
+        self.judge_level(limits::COUNT_LEVEL)?;
         let pool = self.pool(&acquire.pool)?;
-        judge(acquire, current)?;
+        judge(acquire, self.state.feature_level())?;
         judge_count(acquire, count)?;
         let (pending, spec) = (pool.grants_pending, pool.spec.clone());
         self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
@@ -276,7 +273,9 @@ fn judge(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let name = acquire.name.as_ref().map_or(0, |name| name.len());
     violations.at_most("name", name, limits::NAME_BYTES_MAX);
     violations.at_most("holder", acquire.holder.len(), limits::ID_BYTES_MAX);
-    violations.at_most("job_labels", acquire.job_labels.len(), limits::LABELS_MAX);
+    // A replica adds the team to as many as a caller may give.
+    let labels = limits::LABELS_MAX + usize::from(level >= limits::CACHES_LEVEL);
+    violations.at_most("job_labels", acquire.job_labels.len(), labels);
     violations.at_most("selector", acquire.selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
     let wait = if level < limits::LONG_WAIT_LEVEL { limits::SHORT_WAIT_MAX } else { limits::WAIT_MAX };
     violations.at_most("wait", acquire.wait.0, wait.0);

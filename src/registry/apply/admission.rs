@@ -42,9 +42,9 @@ impl Entry<'_> {
             return;
         }
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
-        let rank = match pool.spec.policy {
+        let rank = match pool.spec.placement.policy {
             Policy::LeastRecentlyUsed => worker.last_used_at.0,
-            Policy::MostRecentlyUsed => u64::MAX - worker.last_used_at.0,
+            Policy::MostRecentlyUsed | Policy::Warm => u64::MAX - worker.last_used_at.0,
             Policy::LeastUsed => worker.uses,
         };
         let offer = Offer { policy_changes: pool.policy_changes, rank };

@@ -21,13 +21,14 @@ use crate::lease::Lease;
 use crate::limits;
 use crate::mutant::Mutant;
 use crate::outcome::Outcome;
-use crate::pool::bounds;
+use crate::pool::{PoolSpec, bounds};
 use crate::refusal::Refusal;
 use crate::request::Record;
 use crate::selector::{Labels, Selector};
 use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::waiter::{Place, QueueKey, Waiter};
+use crate::warm::CacheId;
 use crate::worker::{Offer, StateKind, Step, WorkerState};
 
 use super::acquire::WaiterEnding;
@@ -47,11 +48,17 @@ pub(super) struct Holder {
 
 impl Entry<'_> {
     /// The free worker that fits and goes first, for an acquire at this place.
-    pub(super) fn choose(&mut self, acquire: &AcquireWorker, place: Place) -> Option<WorkerId> {
+    pub(super) fn choose(&mut self, acquire: &AcquireWorker, place: Place, spec: &PoolSpec) -> Option<WorkerId> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
         if let Some(name) = name {
             let id = self.state.shared_name(&WorkerId { pool: pool.clone(), name: name.clone() });
             return self.state.is_free_for(&id, selector, place).then_some(id);
+        }
+        if let Some(cache) = CacheId::of(spec, &acquire.job_labels) {
+            let warm = self.state.warm_for(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
+            if let Some(id) = warm {
+                return Some(self.state.shared_name(&id));
+            }
         }
         let any = Selector::default();
         let ignored = !selector.requirements.is_empty() && self.state.acts(Mutant::IgnoreSelector);
@@ -75,7 +82,8 @@ impl Entry<'_> {
 
     /// Available → Busy.
     pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
-        let ends_by = self.now() + self.spec(id).lease.max;
+        let spec = self.spec(id);
+        let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
         let epoch = self.state.draw();
         let first = if holder.immediate { holder.ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -101,6 +109,9 @@ impl Entry<'_> {
         statistics.leases_reused += u64::from(served);
         let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), ..StepDetail::default() };
         self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
+        if let Some(cache) = cache {
+            self.state.remember_cache(id, cache);
+        }
         epoch
     }
 

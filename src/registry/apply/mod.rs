@@ -159,7 +159,8 @@ impl Entry<'_> {
             Command::ReportDigest { mark, replica, digest } => self.report_digest(*mark, *replica, *digest),
             Command::Tick => Ok(Outcome::Ticked),
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
-            Command::CreateAccount(new) => self.create_account(new),
+            Command::CreateAccount(new) => self.create_account(new, None),
+            Command::CreateTeamAccount { account, team } => self.create_account(account, Some(team)),
             Command::RemoveAccount { account } => self.remove_account(account),
         }
     }

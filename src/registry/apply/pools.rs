@@ -54,11 +54,18 @@ impl Entry<'_> {
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
+    /// Refuses what begins with a later feature level.
+    pub(super) fn judge_level(&self, needed: u32) -> Result<(), Refusal> {
+        let current = self.state.feature_level();
+        if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
+    }
+
     pub(super) fn create_pool(&mut self, id: &PoolId, spec: &PoolSpec, actor: &Arc<str>) -> Result<Outcome, Refusal> {
         let mut violations = Violations::default();
         violations.name("pool", id.as_str(), limits::NAME_BYTES_MAX);
         violations.refuse()?;
         judge_operator(actor, "")?;
+        self.judge_level(spec.placement.feature_level())?;
         judge_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
@@ -89,6 +96,7 @@ impl Entry<'_> {
         let pool = self.pool(id)?;
         judge_etag(etag, pool.generation)?;
         judge_operator(actor, "")?;
+        self.judge_level(spec.placement.feature_level())?;
         judge_spec(spec)?;
         let (old, before) = (pool.generation, pool.spec.clone());
         if *before == *spec {
@@ -99,7 +107,7 @@ impl Entry<'_> {
         }
         let pool = self.state.pools.edit(id).expect("it was found a moment ago");
         pool.generation += 1;
-        pool.policy_changes += u32::from(before.policy != spec.policy);
+        pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });

@@ -280,6 +280,7 @@ fn keeps_outcome(command: &Command) -> bool {
         | Command::Tick
         | Command::RaiseFeatureLevel { .. }
         | Command::CreateAccount(_)
+        | Command::CreateTeamAccount { .. }
         | Command::RemoveAccount { .. } => false,
     }
 }

@@ -7,8 +7,11 @@ use std::time::Instant;
 
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::lease::Renewal;
+use remuda_registry::limits::CACHES_LEVEL;
 use remuda_registry::limits::ID_BYTES_MAX;
 use remuda_registry::request::Record;
+use remuda_registry::selector::Labels;
+use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::{AgentId, Command, LogTime, PoolId, Request, RequestId, SecretHash, State, Token, WorkerId};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::reasons;
@@ -313,6 +316,7 @@ impl Caller {
             }
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);
+                self.set_team(state, &mut acquire.job_labels);
                 self.judge(state, now, client, About::Pool(&acquire.pool))
             }
             Command::CancelAcquire { request, .. } => {
@@ -326,13 +330,21 @@ impl Caller {
                 // The registry refuses it.
                 None => self.judge(state, now, Rule::Agent, About::None),
             },
-            Command::CreateAccount(_) | Command::RemoveAccount { .. } | Command::RaiseFeatureLevel { .. } => {
-                self.judge(state, now, self.rule, About::None)
-            }
+            Command::CreateAccount(_)
+            | Command::CreateTeamAccount { .. }
+            | Command::RemoveAccount { .. }
+            | Command::RaiseFeatureLevel { .. } => self.judge(state, now, self.rule, About::None),
             other => {
                 tracing::error!(command = other.name(), "bug: a call proposes a command that is no caller's");
                 Err(Failure::new(reasons::INTERNAL, "no call may propose this"))
             }
+        }
+    }
+
+    /// Gives a job the team of its account, whatever it says itself: caches go by it.
+    pub fn set_team(&self, state: &State, job_labels: &mut Labels) {
+        if let Some(proposer) = self.account().filter(|_| state.feature_level() >= CACHES_LEVEL) {
+            job_labels.insert(TEAM_LABEL.into(), state.team(&proposer.account).into());
         }
     }
 

@@ -41,7 +41,9 @@ impl AccessService {
     fn present(&self) -> v1::WhoAmIResponse {
         let (caller, node) = (access::caller(), &self.replica.node);
         let (account, revision) = node.read(|state| {
-            let shown = |id: &AccountId, account: &Account| account_out(id, account, node.log_time(state), wall_ms());
+            let shown = |id: &AccountId, account: &Account| {
+                account_out(id, (account, state.team(id)), node.log_time(state), wall_ms())
+            };
             let account = match caller.account().map(|proposer| &proposer.account) {
                 Some(id) => match state.account(id) {
                     Some(account) => Some(shown(id, account)),
@@ -73,8 +75,12 @@ impl AccessService {
         }
     }
 
-    async fn create(&self, new: NewAccount, deadline: Instant) -> Result<v1::ResponseHeader, Failure> {
-        let revision = self.change(Command::CreateAccount(Box::new(new)), deadline).await?;
+    async fn create(&self, new: NewAccount, team: &str, deadline: Instant) -> Result<v1::ResponseHeader, Failure> {
+        let command = match team {
+            "" => Command::CreateAccount(Box::new(new)),
+            team => Command::CreateTeamAccount { account: Box::new(new), team: team.into() },
+        };
+        let revision = self.change(command, deadline).await?;
         Ok(self.replica.header(revision, false))
     }
 
@@ -90,7 +96,7 @@ impl AccessService {
             || Failure::new(reasons::ROLE_MISSING, "an agent joins by a join token").with("needed_role", Role::Join);
         let (join, pools) = join.zip(pools).ok_or_else(needed)?;
         (new.join, new.pools, new.actor) = (Some(join.clone()), pools, join.as_str().into());
-        Ok(v1::EnrolAgentResponse { header: Some(self.create(new, deadline).await?) })
+        Ok(v1::EnrolAgentResponse { header: Some(self.create(new, "", deadline).await?) })
     }
 
     async fn list(
@@ -109,7 +115,8 @@ impl AccessService {
         let message = |key: &[u8], value: &[u8]| {
             let id = row::account_name(key).ok_or_else(|| Failure::unreadable("an account has no name"))?;
             let account = row::decode_account(value).map_err(Failure::unreadable)?;
-            Ok((!account.is_removed()).then(|| account_out(&id, &account, now, wall_ms())))
+            let team = self.replica.node.read(|state| state.team(&id).to_owned());
+            Ok((!account.is_removed()).then(|| account_out(&id, (&account, &team), now, wall_ms())))
         };
         let (accounts, last) = page.collect(Table::Account, None, size, CHUNK, message).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
@@ -137,7 +144,9 @@ impl v1::access_service_server::AccessService for AccessService {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let answer = async {
             let new = create_in(request.get_ref(), &access::caller().name())?;
-            Ok(v1::CreateAccountResponse { header: Some(service.create(new, deadline).await?) })
+            Ok(v1::CreateAccountResponse {
+                header: Some(service.create(new, &request.get_ref().team, deadline).await?),
+            })
         };
         service.replica.respond(answer.await)
     });

@@ -73,6 +73,7 @@ impl PoolService {
             return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(would) });
         }
         let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor };
+        self.replica.check_level(&command)?;
         let proposal = marked("CreatePool", request.request.as_ref(), Ok(command))?;
         let revision = saved_at(&self.replica.propose(proposal, deadline).await?)?;
         let made = self.after(&pool, revision, deadline).await?;
@@ -111,6 +112,7 @@ impl PoolService {
             // A whole replacement needs no etag; a masked one must not lose a change made meanwhile.
             let etag = if update.mask.is_empty() && etag != NO_GENERATION { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };
+            self.replica.check_level(&command)?;
             match self.replica.propose(Proposal { mark, command }, deadline).await {
                 Err(failure) if failure.reason == reasons::ETAG_MISMATCH && !last => merge += 1,
                 Err(failure) => return Err(failure),

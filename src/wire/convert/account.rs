@@ -35,6 +35,9 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
     let joins = role == Some(Role::Join) && request.uses != Some(0);
     found.require(request.uses.is_none() || joins, "uses", "must be above zero, and is allowed only with role JOIN");
+    if !request.team.is_empty() {
+        found.take("team", name::pool_id(&request.team));
+    }
     let made = account.zip(role).zip(secret).map(|((account, role), secret)| NewAccount {
         account,
         secret: SecretHash(secret),
@@ -102,8 +105,8 @@ fn role_out(role: Role) -> v1::Role {
     }
 }
 
-/// An account as it is at log time `now`, when the wall clock shows `wall_ms`.
-pub fn account_out(id: &AccountId, account: &Account, now: LogTime, wall_ms: u64) -> v1::Account {
+/// An account with its team, as it is at log time `now`, when the wall clock shows `wall_ms`.
+pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
     // Expired ones are listed too.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
     v1::Account {
@@ -114,6 +117,7 @@ pub fn account_out(id: &AccountId, account: &Account, now: LogTime, wall_ms: u64
         uses: account.uses,
         created_by: account.actor.to_string(),
         created_at: timestamp(account.made.wall_ms),
+        team: if team == id.as_str() { String::new() } else { team.to_owned() },
     }
 }
 
@@ -127,6 +131,7 @@ pub(super) fn new_out(new: &NewAccount) -> v1::Account {
         uses: new.uses,
         created_by: new.actor.to_string(),
         created_at: None,
+        team: String::new(),
     }
 }
 
@@ -143,6 +148,7 @@ mod tests {
             secret_sha256: vec![1],
             lifetime: Some(prost_types::Duration::default()),
             uses: Some(1),
+            team: String::new(),
         };
         let found = create_in(&wrong, "admin").expect_err("nothing of it is right").0;
         let fields: Vec<_> = found.iter().map(|violation| violation.field.as_str()).collect();
@@ -175,7 +181,7 @@ mod tests {
             made: Default::default(),
         };
         let shown = |account: &Account| {
-            account_out(&"ci".into(), account, LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)
+            account_out(&"ci".into(), (account, ""), LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)
         };
         assert_eq!(shown(&account), Some(104));
         account.expires_at = Some(LogTime(1_000));

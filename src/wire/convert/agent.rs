@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use remuda_registry::command::{JobPresence, OpenSession, RunProgress, WorkerPresence};
 use remuda_registry::outcome::Registration;
+use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
@@ -171,12 +172,7 @@ pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignme
         | WorkerState::Retired { .. } => None,
     };
     let settings = generation.and_then(|generation| Some((generation, state.settings(&id.pool, generation)?)));
-    let frozen = settings.map(|(generation, spec)| FrozenPlan {
-        plan: &spec.plan,
-        generation,
-        stop_grace: spec.cleaning.stop_grace,
-        timeout: spec.cleaning.timeout,
-    });
+    let frozen = settings.map(|(generation, spec)| FrozenPlan { spec, generation });
     assignment_out(worker, frozen, now)
 }
 
@@ -202,13 +198,15 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
             });
         }
         WorkerState::Busy(lease) => {
+            let keeps = frozen.filter(|frozen| frozen.spec.placement.cache_bytes.is_some());
             made.lease = Some(v1::LeaseAssignment {
                 epoch: lease.epoch.0,
                 job_id: lease.job.to_string(),
                 secret_sha256: lease.secret.0.to_vec(),
-                stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.stop_grace))),
-                folders: frozen.map(|frozen| frozen.plan.folders.clone()).unwrap_or_default(),
+                stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
+                folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
+                cache: keeps.and_then(|frozen| cache_name(frozen.spec, &lease.job_labels)).unwrap_or_default(),
             });
         }
         WorkerState::Retired { reason, .. } => made.retired_reason = retired_out(*reason),

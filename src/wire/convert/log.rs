@@ -127,6 +127,9 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         Command::Tick => none(),
         Command::RaiseFeatureLevel { level } => v1::LogCommand { level: *level, ..none() },
         Command::CreateAccount(new) => v1::LogCommand { account: Some(new_out(new)), ..none() },
+        Command::CreateTeamAccount { account, team } => {
+            v1::LogCommand { account: Some(v1::Account { team: team.to_string(), ..new_out(account) }), ..none() }
+        }
         Command::RemoveAccount { account } => {
             let account = v1::Account { name: account.to_string(), ..Default::default() };
             v1::LogCommand { account: Some(account), ..none() }

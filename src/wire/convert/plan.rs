@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{
-    CheckReceipt, CleaningPlan, Evidence, Measures, PlanStep, PostCondition, Probe, ProbeAction, Receipt, StepKind,
-    StepOutcome, StepReceipt,
+    CheckReceipt, Evidence, Measures, PlanStep, PostCondition, Probe, ProbeAction, Receipt, StepKind, StepOutcome,
+    StepReceipt,
 };
 use remuda_registry::worker::Cleaning;
 
@@ -22,17 +22,13 @@ const PLUGIN_TIMEOUT: Millis = Millis::secs(5);
 /// Bytes of evidence that are taken from one step or probe of a receipt.
 const STEP_EVIDENCE_BYTES: usize = 1_024;
 
-/// A frozen plan with what an agent needs beside it.
+/// The settings that a run has frozen, or that a lease goes by.
 #[derive(Debug, Clone, Copy)]
 pub struct FrozenPlan<'a> {
-    /// The steps, probes and folders.
-    pub plan: &'a CleaningPlan,
-    /// The pool's generation.
+    /// The pool's settings.
+    pub spec: &'a remuda_registry::pool::PoolSpec,
+    /// Their generation.
     pub generation: u64,
-    /// From TERM to KILL.
-    pub stop_grace: Millis,
-    /// For the whole run.
-    pub timeout: Millis,
 }
 
 /// Steps of a pool's settings.
@@ -217,17 +213,22 @@ fn action_out(action: &ProbeAction) -> v1::probe::Action {
 
 /// A frozen plan as the agent gets it that has this run: its attempt's steps, or those of them that only stop.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
-    let plan = frozen.plan.for_attempt(run.attempt, run.cause);
+    let (spec, least) = (frozen.spec, &frozen.spec.thresholds);
+    let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
     v1::CleaningPlan {
         version: 1,
         generation: frozen.generation,
         steps: steps_out(&plan.steps),
-        stop_grace: Some(duration(frozen.stop_grace)),
+        stop_grace: Some(duration(spec.cleaning.stop_grace)),
         folders: plan.folders.clone(),
         probes: probes_out(&plan.probes),
-        timeout: Some(duration(frozen.timeout)),
+        timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
+        cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
+        disk_free_bytes: least.disk_free_bytes_min.unwrap_or(0),
+        disk_free_permille: least.disk_free_permille_min.unwrap_or(0),
+        inodes_free_permille: least.inodes_free_permille_min.unwrap_or(0),
     }
 }
 

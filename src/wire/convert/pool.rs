@@ -9,7 +9,7 @@ use remuda_registry::pool::{Policy, Pool, PoolSpec};
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
-use super::{Violations, default_plan, duration, failure_policy, folders, health, limits, plan};
+use super::{Violations, default_plan, duration, failure_policy, folders, health, limits, plan, step_parameters};
 use crate::{mask, name, v1};
 
 /// The full name of the settings' message.
@@ -94,6 +94,11 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
     } else {
         let mut shown = spec_out(now);
         default_plan::unwrite(now, &mut shown, mask.contains("cleaning.steps"));
+        let usual = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
+        if now.placement.policy == usual {
+            // It goes on following `cache_bytes`.
+            shown.choice = v1::Choice::Unspecified.into();
+        }
         mask::copied(SPEC, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
@@ -111,10 +116,15 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     let mut made = PoolSpec::default();
     let mut part = Violations::default();
     made.description = part.text("description", &spec.description, limits::DESCRIPTION_MAX).to_string();
+    made.placement.cache_bytes = Some(spec.cache_bytes).filter(|bytes| *bytes > 0);
     match v1::Choice::try_from(spec.choice) {
-        Ok(v1::Choice::Unspecified | v1::Choice::LeastRecentlyUsed) => made.policy = Policy::LeastRecentlyUsed,
-        Ok(v1::Choice::MostRecentlyUsed) => made.policy = Policy::MostRecentlyUsed,
-        Ok(v1::Choice::LeastUsed) => made.policy = Policy::LeastUsed,
+        Ok(v1::Choice::Unspecified) if spec.cache_bytes > 0 => made.placement.policy = Policy::Warm,
+        Ok(v1::Choice::Unspecified | v1::Choice::LeastRecentlyUsed) => {
+            made.placement.policy = Policy::LeastRecentlyUsed
+        }
+        Ok(v1::Choice::MostRecentlyUsed) => made.placement.policy = Policy::MostRecentlyUsed,
+        Ok(v1::Choice::LeastUsed) => made.placement.policy = Policy::LeastUsed,
+        Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
         Err(_) => part.add("choice", "must be a choice that this version knows"),
     }
     made.priority_max = spec.priority_max;
@@ -128,6 +138,9 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         set(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
     cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), &mut made);
+    if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::bounds_growth) {
+        part.add("cache_bytes", "makes the disk grow, so it cannot be combined with `growth_bytes` or `growth_inodes`");
+    }
     health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
     if let Some(given) = &spec.maintenance {
         maintenance_in(&mut part, given, &mut made.maintenance);
@@ -222,10 +235,11 @@ fn maintenance_in(found: &mut Violations, given: &v1::MaintenanceSettings, rules
 
 /// Settings as a message has them, with every default written out.
 pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
-    let choice = match spec.policy {
+    let choice = match spec.placement.policy {
         Policy::LeastRecentlyUsed => v1::Choice::LeastRecentlyUsed,
         Policy::MostRecentlyUsed => v1::Choice::MostRecentlyUsed,
         Policy::LeastUsed => v1::Choice::LeastUsed,
+        Policy::Warm => v1::Choice::Warm,
     };
     let rules = &spec.cleaning;
     let named = default_plan::settings_out(spec).unwrap_or_default();
@@ -256,6 +270,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         max_uses: spec.reuse.max_uses.unwrap_or(0),
         max_age: spec.reuse.max_age.map(duration),
         priority_max: spec.priority_max,
+        cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: Some(duration(spec.maintenance.retry_after)),
             retry_after_max: Some(duration(spec.maintenance.retry_after_max)),

@@ -128,6 +128,11 @@ fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     found.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
 }
 
+/// Whether a step fails where the disk has grown.
+pub(super) fn bounds_growth(step: &remuda_registry::plan::PlanStep) -> bool {
+    [GROWTH_BYTES, GROWTH_INODES].iter().any(|name| step.parameters.contains_key(*name))
+}
+
 #[cfg(test)]
 mod tests {
     use remuda_registry::Millis;

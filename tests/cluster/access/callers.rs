@@ -110,7 +110,7 @@ async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
         pools: vec!["*".into()],
         secret_sha256: expired.hash().0.to_vec(),
         lifetime: Duration::from_millis(1).try_into().ok(),
-        uses: None,
+        ..Default::default()
     };
     client.ask(request).await?;
     let own = Client::builder([cluster.endpoints()]).token(expired.clone()).build()?;

@@ -109,6 +109,7 @@ async fn shown(client: &Client) -> Result<()> {
         secret_sha256: token.hash().0.to_vec(),
         lifetime: Some(prost_types::Duration { seconds: DAY, nanos: 0 }),
         uses: Some(3),
+        team: "web".into(),
     };
     client.ask(request.clone()).await?;
     let listed = client.list(v1::ListAccountsRequest { page_size: 1, ..Default::default() }).await?.accounts;
@@ -125,6 +126,7 @@ async fn shown(client: &Client) -> Result<()> {
             role: request.role,
             pools: request.pools.clone(),
             uses: request.uses,
+            team: request.team.clone(),
             created_by: "accounts/admin".into(),
             ..shown.clone()
         };

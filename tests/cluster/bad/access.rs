@@ -77,4 +77,5 @@ fn create() -> Method {
         .bad_duration("lifetime")
         .bad("lifetime", ["0s".into()])
         .bad("uses", [1.into(), 0.into()])
+        .bad("team", ["A".into(), "a/b".into(), "a b".into(), long(65)])
 }

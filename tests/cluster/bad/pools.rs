@@ -128,6 +128,7 @@ impl Method {
         let (ttl, max) = (path("lease.ttl"), path("lease.max"));
         self.bad(&path("description"), [long(257), "a\u{1b}b".into()])
             .bad(&path("choice"), [99.into(), (-1).into()])
+            .bad(&path("cache_bytes"), [1.into(), 1_048_575.into()])
             .bad(&path("priority_max"), [1_001.into(), u32::MAX.into()])
             .bad_duration(&ttl)
             .bad_alone(&ttl, &[&ttl], ["0.999s".into(), "0s".into()])

@@ -19,7 +19,7 @@ use crate::stopped::load;
 use crate::terminal::Terminal;
 
 /// What the first release says before it ends.
-const TOO_OLD: &str = "feature level 2 is unknown";
+const TOO_OLD: &str = "feature level 3 is unknown";
 
 /// Runs a test on a cluster of this release, if this machine has it.
 fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
@@ -114,7 +114,7 @@ fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
         }
         let now = status().await?;
         let levels: Vec<_> = now.replicas.iter().map(|replica| replica.feature_level_max).collect();
-        ensure!(now.feature_level == 2 && levels == [2, 2, 2], "{now:?}");
+        ensure!(now.feature_level == 3 && levels == [3, 3, 3], "{now:?}");
         cluster.one_state().await?;
 
         let follower = in_order(cluster).await?[0];

@@ -18,10 +18,10 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
+use super::bad;
 use super::files::{self, NewFile, Tree, above, as_path};
 use super::index::{Hash, changed_at, hash_of};
 use super::stream::Reader;
-use super::bad;
 use crate::transfer::stage::Stage;
 use crate::transfer::{Report, at, pattern, shown, words};
 
@@ -137,7 +137,10 @@ fn put(
         Some(old) if changed_at(&old) > wanted.since => {
             path.extend_from_slice(wanted.suffix.as_bytes());
             let other = shown(as_path(&path));
-            report.noted(as_path(&file.path), format_args!("was changed here meanwhile, and stays: the job's is {other}"));
+            report.noted(
+                as_path(&file.path),
+                format_args!("was changed here meanwhile, and stays: the job's is {other}"),
+            );
         }
         _ => {}
     }

@@ -14,9 +14,9 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
 use rustix::fs::{FileType, OFlags};
 
-use super::{PATH_MAX, bad};
 use super::index::{Hash, hash_of};
 use super::stream::Writer;
+use super::{PATH_MAX, bad};
 use crate::transfer::{at, is_below, limits, stage};
 
 /// A path as the exchange has it.
@@ -109,11 +109,7 @@ impl Tree {
 }
 
 /// Gives the content of a file to `take`, piece by piece; that of a link is where it leads. The inner error is the file's.
-fn read(
-    path: &Path,
-    found: &Metadata,
-    mut take: impl FnMut(Vec<u8>) -> io::Result<()>,
-) -> io::Result<io::Result<()>> {
+fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<io::Result<()>> {
     if found.is_symlink() {
         return match fs::read_link(path) {
             Ok(target) => take(target.into_os_string().into_encoded_bytes()).map(Ok),

@@ -75,7 +75,9 @@ impl<W: Write> Results<'_, W> {
                 Err(error) => Err(error),
             };
             match read {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => self.report.noted(&path, "was removed meanwhile"),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.report.noted(&path, "was removed meanwhile")
+                }
                 Err(error) => self.report.failed(&path, words(&error)),
                 Ok(()) => {}
             }

@@ -209,7 +209,9 @@ fn send_file(
         })?;
         match read {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(as_path(path), &error)),
-            Ok(()) if tree.look(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) => {
+            Ok(())
+                if tree.look(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
+            {
                 return Ok(Some(Known::new(hash_of(&hasher), &found, now)));
             }
             Ok(()) | Err(_) => {}

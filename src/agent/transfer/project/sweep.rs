@@ -4,7 +4,8 @@
 //! It is decided here and not by the caller, since tools put a `.gitignore` into folders that only the worker has, such as `.venv`.
 //!
 //! Invariants
-//! * In a folder of the project only its own `.gitignore` counts: one that a job has left hides nothing.
+//! * In a folder of the project only its own `.gitignore` counts: one that a job has left hides nothing. In other folders one
+//!   counts if it stays itself.
 //!
 //! Never here: files of the project.
 
@@ -74,6 +75,9 @@ impl Sweep<'_> {
         let counts = depth > 0 || self.files.contains_key(&within(b".gitignore"));
         if counts && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
             self.git.push((as_path(folder).to_owned(), Patterns::new(Box::new(move || read(&ignore_file)))));
+            if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
+                self.git.truncate(before);
+            }
         }
         for entry in entries {
             let (name, is_folder) = (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir()));

@@ -111,7 +111,9 @@ fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
         Some(Direction::Receive(files)) if files.path.is_empty() || is_bad(&files.path) => {
             wrong.push(("copy.receive.path", "must be a path without zero bytes".to_owned()));
         }
-        Some(Direction::Results(files)) if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) => {
+        Some(Direction::Results(files))
+            if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) =>
+        {
             wrong.push(("copy.results.paths", "must have paths from the working folder on, without `..`".to_owned()));
         }
         Some(Direction::Receive(_) | Direction::Project(_)) if !request.input => {

@@ -56,6 +56,8 @@ pub struct AssignedLease {
     pub stop_grace: Millis,
     /// Further folders that the job may write to.
     pub folders: Vec<String>,
+    /// Whose caches the job gets; empty for none.
+    pub cache: String,
     /// The job is known to be gone.
     pub interrupted: bool,
 }
@@ -108,6 +110,7 @@ impl Assignment {
                 secret_sha256: lease.secret_sha256.clone(),
                 stop_grace: lease.stop_grace.as_ref().map_or(0, millis),
                 folders: lease.folders.clone(),
+                cache: lease.cache.clone(),
                 interrupted: lease.interrupted,
             }),
             (Ok(State::Ready | State::Available | State::Maintenance | State::Lost), ..) => AssignmentKind::Idle,

@@ -89,6 +89,7 @@ fn next(random: &mut Random, token: &mut u64) -> Assignment {
                 secret_sha256: Vec::new(),
                 stop_grace: 0,
                 folders: Vec::new(),
+                cache: String::new(),
                 interrupted: random.below(8) == 0,
             })
         }

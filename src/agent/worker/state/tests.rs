@@ -36,6 +36,7 @@ fn lease(epoch: u64) -> AssignedLease {
         secret_sha256: vec![1; 32],
         stop_grace: 5_000,
         folders: Vec::new(),
+        cache: String::new(),
         interrupted: false,
     }
 }

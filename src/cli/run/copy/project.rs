@@ -16,9 +16,10 @@ use std::time::{Duration, Instant, SystemTime};
 use remuda_agent::transfer::project::{self, Progress, Sent, Source, Wanted};
 use remuda_agent::transfer::shown;
 use remuda_client::execution::Execution;
-use remuda_client::{Client, Error, Lease, Outcome, reason};
+use remuda_client::{Client, Error, Lease, Outcome, Patience, reason};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
+use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
 use super::pieces::{Pieces, Taker};
@@ -52,6 +53,8 @@ pub(in crate::run) struct Files {
     listed: Option<(Source, Instant)>,
     results: Vec<PathBuf>,
     began: SystemTime,
+    /// The job begins without caches.
+    pub(in crate::run) no_cache: bool,
 }
 
 impl Files {
@@ -62,7 +65,7 @@ impl Files {
         let within = project.as_ref().map_or("", |project| &project.folder);
         let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::source).transpose()?.map(|source| (source, Instant::now()));
-        Ok(Self { project, listed, results, began })
+        Ok(Self { project, listed, results, began, no_cache: false })
     }
 
     pub(in crate::run) fn project(&self) -> Option<&Project> {
@@ -86,12 +89,17 @@ impl Files {
             source = tokio::task::block_in_place(|| project.source())?;
         }
         let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals };
+        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
             sent = copy.run(async |execution, _| send(execution, source, Arc::clone(&progress)).await) => sent?,
             never = show(lease, &progress) => match never {},
         };
-        Ok(Some(summary(sent.ok_or_else(|| too_old(lease))?, began.elapsed())))
+        let (sent, took) = (sent.ok_or_else(|| too_old(lease))?, began.elapsed());
+        let is_slow = sent.changed == sent.files && took > limits::FRESH && terminal::shows_notes();
+        if is_slow && keeps_nothing(client, lease).await {
+            note("remuda: all files go to each new lease, since the pool has no cache_bytes");
+        }
+        Ok(Some(summary(sent, took)))
     }
 
     /// Brings the results here. One that must not replace a file gets the job's name behind its own.
@@ -107,7 +115,7 @@ impl Files {
         let job =
             lease.key().job.as_str().replace(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter), "-");
         let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: format!(".{job}") };
-        let mut copy = Attempt { client, lease: &mut lease.clone(), signals };
+        let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.folder()).unwrap_or(path)));
@@ -123,6 +131,12 @@ pub(in crate::run) fn tell(lease: &Lease, what: &str) {
     if terminal::shows_notes() {
         note(format_args!("{}: {what}", cells::short(lease.worker().as_str())));
     }
+}
+
+async fn keeps_nothing(client: &Client, lease: &Lease) -> bool {
+    let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
+    let pool = client.ask_with(Patience::once(limits::LOOK), request).await.ok().and_then(|said| said.answer.pool);
+    pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
 fn too_old(lease: &Lease) -> Failure {

@@ -317,6 +317,7 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
         | Command::RaiseFeatureLevel { .. }
         | Command::AcquireWorkers { .. }
         | Command::CreateAccount(..)
+        | Command::CreateTeamAccount { .. }
         | Command::RemoveAccount { .. } => Vec::new(),
     }
 }

@@ -14,7 +14,7 @@ use remuda_registry::frame::RequestMark;
 use remuda_registry::lease::{Declaration, JobOutcome, Renewal};
 use remuda_registry::limits;
 use remuda_registry::plan::{CheckOutcome, CleaningPlan, Probe, ProbeAction, StepOutcome};
-use remuda_registry::pool::{Policy, PoolSpec};
+use remuda_registry::pool::{Placement, Policy, PoolSpec};
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
 use remuda_registry::worker::{Cause, RunStage, StateKind, Then, Worker};
 use remuda_registry::{
@@ -432,11 +432,11 @@ fn spec(number: u64) -> PoolSpec {
         spec.idle_check = Some(Millis::secs(4));
     }
     if number == 1 {
-        spec.policy = Policy::MostRecentlyUsed;
+        spec.placement.policy = Policy::MostRecentlyUsed;
     }
     if number == 2 {
         spec.reuse.max_uses = Some(4);
-        spec.policy = Policy::LeastUsed;
+        spec.placement.policy = Policy::LeastUsed;
     }
     spec
 }

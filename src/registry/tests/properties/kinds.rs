@@ -57,6 +57,8 @@ kinds! {
     AcquireWorkers >= 100,
     CreateAccount >= 100,
     RemoveAccount >= 100,
+    // From the third on.
+    CreateTeamAccount >= 50,
 }
 
 kinds! {

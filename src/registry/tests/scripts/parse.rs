@@ -232,7 +232,10 @@ fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
         selector: selector(args.key("select")),
         name: args.key("name").map(Into::into),
         job: job.into(),
-        job_labels: args.key("key").map(|key| ("job-key".into(), key.into())).into_iter().collect(),
+        job_labels: [("job-key", "key"), ("team", "team")]
+            .into_iter()
+            .filter_map(|(label, word)| Some((label.into(), args.key(word)?.into())))
+            .collect(),
         holder: "bob".into(),
         secret: secret(args.key("secret").unwrap_or(job)),
         ttl: args.millis("ttl")?,

@@ -85,8 +85,12 @@ impl AcquireCall {
             count => Command::AcquireWorkers { acquire, count },
         });
         let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
-        let (pool, labels, holder, may_wait) = facts.expect("a proposal is made of an acquire");
-        let holder = access::caller().signed(&holder);
+        let (pool, mut labels, holder, may_wait) = facts.expect("a proposal is made of an acquire");
+        let caller = access::caller();
+        let holder = caller.signed(&holder);
+        if caller.account().is_some() {
+            replica.node.read(|state| caller.set_team(state, &mut labels));
+        }
         replica.check_level(&proposal.command)?;
         check_disk(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(retry_of(&proposal)));

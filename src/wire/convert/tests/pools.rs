@@ -166,6 +166,7 @@ fn every_setting_is_shown_as_it_was_given() {
         max_uses: 43,
         max_age: seconds(44),
         priority_max: 45,
+        cache_bytes: 46 << 20,
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: seconds(51),
             retry_after_max: seconds(52),

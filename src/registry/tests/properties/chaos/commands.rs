@@ -247,8 +247,13 @@ impl Chaos {
     pub(super) fn update_pool(&mut self) -> Command {
         let number = self.rng.below(POOLS);
         let mut spec = spec(number);
-        spec.policy = [Policy::LeastRecentlyUsed, Policy::MostRecentlyUsed, Policy::LeastUsed]
+        spec.placement.policy = [Policy::LeastRecentlyUsed, Policy::MostRecentlyUsed, Policy::LeastUsed]
             [usize::try_from(self.rng.below(3)).expect("below three")];
+        // Without chance, so that the other commands are the same with it.
+        if self.seq.is_multiple_of(3) {
+            spec.placement =
+                Placement { policy: Policy::Warm, cache_bytes: self.seq.is_multiple_of(2).then_some(1 << 30) };
+        }
         if self.rng.chance(50) {
             spec.cleaning.attempts = 0;
         }
@@ -288,7 +293,7 @@ impl Chaos {
         }
         let strange = !is_agent && self.accounts.is_multiple_of(17);
         let joins = is_agent && self.accounts.is_multiple_of(3);
-        Command::CreateAccount(Box::new(NewAccount {
+        let account = Box::new(NewAccount {
             account,
             secret: secret(if strange { 99 } else { number }),
             role: if is_agent { Role::Agent } else { Role::Join },
@@ -297,7 +302,12 @@ impl Chaos {
             uses: Some(3),
             join: joins.then(|| AccountId::from("account-1")),
             actor: "test".into(),
-        }))
+        });
+        if self.accounts % 8 == 1 {
+            Command::CreateTeamAccount { account, team: "web".into() }
+        } else {
+            Command::CreateAccount(account)
+        }
     }
 
     pub(super) fn trim_table(&mut self) -> TrimTable {

@@ -6,7 +6,7 @@ use remuda_registry::{AccountId, Command};
 
 use super::{Args, Parsed, actor, secret};
 
-/// `account NAME ROLE [pools="ci,gpu-*"] [secret=k] [lifetime=10s] [uses=1] [join=NAME]`.
+/// `account NAME ROLE [pools="ci,gpu-*"] [secret=k] [lifetime=10s] [uses=1] [join=NAME] [team=NAME]`.
 pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
     let name = args.need()?;
     let role = match args.need()? {
@@ -19,7 +19,7 @@ pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
         role => return Err(format!("unknown role {role}").into()),
     };
     let pools = args.key("pools").unwrap_or("*").split(',').filter(|pool| !pool.is_empty());
-    Ok(Command::CreateAccount(Box::new(NewAccount {
+    let account = Box::new(NewAccount {
         account: AccountId::from(name),
         secret: secret(args.key("secret").unwrap_or(name)),
         role,
@@ -28,7 +28,11 @@ pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
         uses: args.count("uses")?,
         join: args.key("join").map(AccountId::from),
         actor: actor(args),
-    })))
+    });
+    Ok(match args.key("team") {
+        Some(team) => Command::CreateTeamAccount { account, team: team.into() },
+        None => Command::CreateAccount(account),
+    })
 }
 
 pub(super) fn remove_account(args: &mut Args<'_>) -> Parsed<Command> {

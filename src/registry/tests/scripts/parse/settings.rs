@@ -52,13 +52,15 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     if let Some(margin) = args.parsed("margin")? {
         t.recovery_margin_permille = margin;
     }
-    spec.policy = match args.key("policy") {
-        None => spec.policy,
+    spec.placement.policy = match args.key("policy") {
+        None => spec.placement.policy,
         Some("lru") => Policy::LeastRecentlyUsed,
         Some("mru") => Policy::MostRecentlyUsed,
+        Some("warm") => Policy::Warm,
         Some("least_used") => Policy::LeastUsed,
         Some(policy) => return Err(format!("unknown policy {policy}").into()),
     };
+    spec.placement.cache_bytes = args.parsed("cache_bytes")?.or(spec.placement.cache_bytes);
     if let Some(probe) = args.key("probe") {
         spec.plan.probes.push(remuda_registry::plan::Probe {
             name: probe.into(),

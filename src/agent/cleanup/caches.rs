@@ -1,0 +1,244 @@
+//! Keeps the caches of workers within the pool's `cache_bytes`, and drops them where the disk is short.
+//!
+//! No return waits for a cache to be measured: that is done beside the next job, and counts from then on. So a worker may be above its
+//! bound by what its last job has added.
+//!
+//! ```text
+//!   step files: keep ──> trim, by what was measured before
+//!   beside jobs:         measure ──> sync the disk ──> note that ──> trim ──> delete the trash
+//! ```
+//!
+//! Invariants
+//! * What goes first is what was unused for longest; but a piece that is too large by itself does not push all others out.
+//! * A cache never fails a cleaning run: what cannot be kept is deleted with its lease.
+//!
+//! Never here: what a cache is, and how it moves; see `folders::caches`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use remuda_wire::v1::Declaration;
+use rustix::fs::{AtFlags, CWD, FileType};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::files::names;
+use super::marker;
+use super::walk::Walker;
+use crate::folders::caches::{self, MEASURED, Measured, Piece, SHARED, TRASH};
+use crate::host::{Host, Roots};
+use crate::os::{open, record};
+use crate::processes::{Control, StepError, Tally};
+
+mod limits {
+    /// Folders within each other in a cache, each of which is open while it is measured. A piece with more counts as too large.
+    pub(super) const DEPTH: usize = 128;
+    /// Tools' folders in `.cache` that are dropped one by one. With more it is one piece.
+    pub(super) const PIECES: usize = 256;
+    /// Caches of a worker, however small: each return reads a record of every one.
+    pub(super) const CACHES: usize = 256;
+}
+
+/// Step `files`: takes the caches of the leases up to `run` back, before their folders go.
+pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
+    let store = caches::store(&roots.folder());
+    let mut kept = || -> io::Result<()> {
+        let is_open = most > 0 && !caches::are_possible(roots);
+        if is_open {
+            tally
+                .evidence
+                .note("cache-not-kept", "with this containment jobs could read the caches of others".to_owned());
+        }
+        // What a broken worker has built is not to be trusted.
+        if most == 0 || is_open || marker::declared(roots, run) != Declaration::Unspecified {
+            return if store.exists() { caches::drop_all(roots) } else { Ok(()) };
+        }
+        for epoch in roots.epochs()?.into_iter().filter(|epoch| *epoch <= run) {
+            if let Some(name) = caches::keep(&roots.lease(epoch))? {
+                tally.evidence.note("cache-kept", name);
+            }
+        }
+        trim(&store, most)
+    };
+    if let Err(error) = kept() {
+        tally.evidence.note("cache-not-kept", error.to_string());
+    }
+}
+
+/// Discards pieces until the rest fits, as far as it was measured.
+fn trim(store: &Path, most: u64) -> io::Result<()> {
+    let mut kept: Vec<_> = caches::kept_in(store).into_iter().map(|cache| (caches::record_of(&cache), cache)).collect();
+    kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
+    let mut room = most;
+    for (number, (record, cache)) in kept.into_iter().enumerate() {
+        let mut pieces = caches::measured(&cache).pieces;
+        pieces.retain(|piece| cache.join(&piece.path).symlink_metadata().is_ok());
+        pieces.sort_by_key(|piece| std::cmp::Reverse(piece.used));
+        let is_spent = room == 0;
+        for piece in pieces {
+            if piece.bytes <= room {
+                room -= piece.bytes;
+                continue;
+            }
+            tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "dropped: above the pool's cache_bytes");
+            caches::discard(store, &cache.join(&piece.path))?;
+            // All that is older goes as well.
+            room = if piece.bytes > most { room } else { 0 };
+        }
+        if is_spent || record.is_none() || number >= limits::CACHES {
+            caches::discard(store, &cache)?;
+        }
+    }
+    Ok(())
+}
+
+/// Measures a cache unless that was done since its last lease, and sees that it is on the disk. A job may take it meanwhile.
+fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
+    let folder = caches::open(CWD, cache)?;
+    let place = PathBuf::from(open::proc_path(folder.as_fd()));
+    let Some(epoch) = caches::record_of(&place).map(|record| record.epoch) else { return Ok(()) };
+    if caches::measured(&place).epoch == epoch {
+        return Ok(());
+    }
+    // All are opened first: the next job moves them.
+    let parts = names(folder.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&folder, &*name).ok()?, name)));
+    let mut pieces = Vec::new();
+    for (part, name) in parts.collect::<Vec<_>>() {
+        let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), names(part.as_fd())?);
+        let are_pieces = entries.len() <= limits::PIECES && entries.iter().all(|name| name.to_str().is_ok());
+        let groups: Vec<_> = match path == Path::new(SHARED) && are_pieces {
+            true => {
+                entries.into_iter().map(|name| (path.join(OsStr::from_bytes(name.to_bytes())), vec![name])).collect()
+            }
+            false => vec![(path, entries)],
+        };
+        for (path, entries) in groups {
+            let mut piece = Piece { path, bytes: 0, used: 0 };
+            entries.iter().try_for_each(|name| add(&mut piece, (part.as_fd(), name), 0, control))?;
+            pieces.push(piece);
+        }
+    }
+    rustix::fs::syncfs(&folder).map_err(io::Error::from)?;
+    Ok(record::write(&place.join(MEASURED), &Measured { epoch, pieces })?)
+}
+
+/// Adds a file to a piece, or a folder with all that is in it. What has gone meanwhile counts for nothing.
+fn add(
+    piece: &mut Piece,
+    (above, name): (BorrowedFd<'_>, &std::ffi::CStr),
+    depth: usize,
+    control: &Control,
+) -> Result<(), StepError> {
+    let Ok(found) = rustix::fs::statat(above, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
+    let bytes = u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512);
+    if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
+        // Cargo and pnpm give one file several names.
+        #[allow(clippy::useless_conversion, reason = "the number has 32 bits on some machines")]
+        let names = u64::from(found.st_nlink).max(1);
+        piece.bytes = piece.bytes.saturating_add(bytes / names);
+        // Not that of folders, which this very walk reads.
+        piece.used = piece.used.max(found.st_atime).max(found.st_ctime);
+        return Ok(());
+    }
+    control.check()?;
+    piece.bytes = piece.bytes.saturating_add(bytes);
+    match caches::open(above, name).and_then(|folder| Ok((names(folder.as_fd())?, folder))) {
+        Ok((entries, folder)) if depth < limits::DEPTH => {
+            entries.iter().try_for_each(|name| add(piece, (folder.as_fd(), name), depth + 1, control))?;
+        }
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
+        // What cannot be measured could hide anything.
+        Ok(_) | Err(_) => piece.bytes = u64::MAX,
+    }
+    Ok(())
+}
+
+/// The stores of all workers that have a folder on this host.
+fn stores(host: &Host) -> Vec<PathBuf> {
+    let workers = std::fs::read_dir(host.state().join("workers")).into_iter().flatten().flatten();
+    workers.map(|worker| caches::store(&worker.path())).filter(|store| store.exists()).collect()
+}
+
+fn empty_trash(store: &Path, mut walker: Walker<'_>) -> Result<(), StepError> {
+    caches::open(CWD, store.join(TRASH)).map_or(Ok(()), |trash| walker.empty(trash))
+}
+
+/// Deletes caches of any worker while the disk is short, those that were unused for longest first.
+pub(super) fn make_room(
+    host: &Host,
+    control: &Control,
+    is_short: impl Fn() -> io::Result<bool>,
+) -> Result<(), StepError> {
+    let (stores, walker) = (stores(host), || Walker::new(control, host.capabilities().openat2));
+    stores.iter().try_for_each(|store| empty_trash(store, walker()))?;
+    let kept = stores.iter().flat_map(|store| caches::kept_in(store).into_iter().map(move |cache| (store, cache)));
+    let kept = kept.map(|(store, cache)| (caches::record_of(&cache).map(|record| record.used), store, cache));
+    for (_, store, cache) in BTreeSet::from_iter(kept) {
+        if !is_short()? {
+            break;
+        }
+        tracing::info!(cache = %cache.display(), "dropped: the disk is short");
+        caches::discard(store, &cache)?;
+        empty_trash(store, walker())?;
+    }
+    Ok(())
+}
+
+/// The work beside jobs: which workers' caches are to be looked after, each with its bound.
+#[derive(Debug, Default)]
+pub(crate) struct Tending {
+    bounds: Mutex<BTreeMap<PathBuf, u64>>,
+    asked: Notify,
+}
+
+impl Tending {
+    /// Has a worker's caches measured and trimmed to so many bytes, if it has any.
+    pub(crate) fn ask(&self, roots: &Roots, most: u64) {
+        let store = caches::store(&roots.folder());
+        if store.exists() {
+            self.bounds.lock().insert(store, most);
+            self.asked.notify_one();
+        }
+    }
+
+    /// Does what it is asked, until `stop`.
+    pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.asked.notified()).await.is_some() {
+            let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
+            let bounds = std::mem::take(&mut *self.bounds.lock());
+            match tokio::task::spawn_blocking(move || tend(&host, bounds, &control)).await {
+                Ok(Ok(()) | Err(StepError::Cancelled)) => {}
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "cannot trim the caches of jobs: that is tried after the next job")
+                }
+                Err(error) => {
+                    tracing::error!(%error, "trimming the caches of jobs stopped because of a bug in the agent")
+                }
+            }
+        }
+    }
+}
+
+fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
+    // A worker that has left the settings is never cleaned again. All others are known by the time that one is cleaned.
+    let served: BTreeSet<_> = host.others("")?.iter().map(|roots| caches::store(&roots.folder())).collect();
+    bounds.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+    for (store, most) in bounds {
+        for cache in caches::kept_in(&store).into_iter().filter(|_| most > 0) {
+            match measure(&cache, control) {
+                Err(StepError::Io(error)) => tracing::debug!(cache = %cache.display(), %error, "not measured"),
+                measured => measured?,
+            }
+        }
+        trim(&store, most)?;
+        empty_trash(&store, Walker::new(control, host.capabilities().openat2).resting())?;
+    }
+    Ok(())
+}

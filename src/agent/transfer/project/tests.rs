@@ -1,0 +1,245 @@
+//! After a sync the worker has what the caller has, by the word of git itself; and results reach no place that was not asked for.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use remuda_wire::agent::v1::project_part::Part;
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
+use tempfile::TempDir;
+
+use super::index::{Index, Stamp};
+use super::stream::Writer;
+use super::*;
+use crate::transfer::Report;
+
+/// A caller's folder `here`, and a worker's `there`.
+struct Pair(TempDir);
+
+impl Pair {
+    fn new() -> Self {
+        let pair = Self(tempfile::tempdir().unwrap());
+        for name in ["here", "there", "outside"] {
+            fs::create_dir(pair.path(name)).unwrap();
+        }
+        pair.git("here", &["init", "-q"]);
+        pair
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn git(&self, side: &str, words: &[&str]) -> Vec<u8> {
+        let mut git = Command::new("git");
+        git.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("GIT_CONFIG_NOSYSTEM", "1");
+        git.env("GIT_DIR", self.path("git")).env("GIT_WORK_TREE", self.path(side)).current_dir(self.path(side));
+        let said = git.args(words).output().unwrap();
+        assert!(said.status.success(), "{said:?}");
+        said.stdout
+    }
+
+    /// The files that git sees on a side.
+    fn seen(&self, side: &str) -> Vec<Vec<u8>> {
+        let list = self.git(side, &["ls-files", "-z", "--others", "--exclude-standard"]);
+        list.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect()
+    }
+
+    /// Those, each with kind, executable bit and content.
+    fn content(&self, side: &str) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+        let read = |path: Vec<u8>| {
+            let place = self.path(side).join(OsStr::from_bytes(&path));
+            let link = fs::read_link(&place).map(|target| target.into_os_string().into_encoded_bytes());
+            let mode = place.symlink_metadata().unwrap().mode() & !0o677;
+            (files::as_path(&path).to_owned(), (mode, link.or_else(|_| fs::read(&place)).unwrap()))
+        };
+        self.seen(side).into_iter().map(read).collect()
+    }
+
+    fn sync_as(&self, id: &str, lease: u64) -> io::Result<Sent> {
+        let source = Source {
+            top: self.path("here"),
+            paths: self.seen("here"),
+            id: id.into(),
+            key: [7; 32],
+            index: Some(self.path("index")),
+            ignored: ProjectDone { git: true, ..ProjectDone::default() },
+        };
+        let place = Place { folder: self.path("there"), list: self.path("list"), lease };
+        let ((asked, ask), (answered, answer)) = (io::pipe()?, io::pipe()?);
+        let worker = std::thread::spawn(move || receive(&place, asked, answer));
+        let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
+        worker.join().unwrap().and(sent)
+    }
+
+    fn sync(&self) -> Sent {
+        self.sync_as("shop", 1).unwrap()
+    }
+
+    /// Waits until what was written so far is trusted by its stamp.
+    fn settle(&self) {
+        std::thread::sleep(Duration::from_millis(25));
+        self.sync();
+    }
+}
+
+/// Few, so that they meet: as file, link and folder in turn.
+const NAMES: [&[u8]; 7] = [b"a", b"b", b"out", b"x.o", b"-n \"\n\\", b"\xff\xfe", b"keep.o"];
+const RULES: [&str; 5] = ["*.o\n", "*.o\n!keep.o\n", "/out/\n", "b/**\n!b/a\n", "# none\n"];
+
+/// Does what a person or a job does to some path of a side.
+fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> {
+    let mut path = pair.path(side);
+    for _ in 0..random.random_range(1..4) {
+        if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+            files::remove(&path).and_then(|()| fs::create_dir(&path))?;
+        }
+        path.push(OsStr::from_bytes(NAMES.choose(random).unwrap()));
+    }
+    let is_file = path.symlink_metadata().is_ok_and(|found| found.is_file());
+    if !is_file {
+        files::remove(&path)?;
+    }
+    let targets = ["a".into(), ".".into(), "..".into(), "nowhere".into(), pair.path("outside")];
+    match random.random_range(0..12) {
+        // Of the same size, and with the same time.
+        byte @ 0..5_u8 => {
+            fs::write(&path, [byte]).and_then(|()| File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH))
+        }
+        5 if is_file => fs::set_permissions(&path, Permissions::from_mode(0o755)),
+        6 | 7 => files::remove(&path).and_then(|()| symlink(targets.choose(random).unwrap(), &path)),
+        8 | 9 => fs::write(path.with_file_name(".gitignore"), RULES.choose(random).unwrap()),
+        _ => files::remove(&path),
+    }
+}
+
+#[test]
+fn the_worker_has_what_git_sees_here() {
+    for seed in 0..60 {
+        let (pair, mut random) = (Pair::new(), rand::rngs::StdRng::seed_from_u64(seed));
+        fs::write(pair.path("outside/a"), "not the project's").unwrap();
+        for round in 0..4 {
+            for side in ["here", "there"] {
+                (0..random.random_range(0..10)).try_for_each(|_| edit(&pair, side, &mut random)).unwrap();
+            }
+            pair.sync();
+            assert_eq!(pair.content("there"), pair.content("here"), "seed {seed}, round {round}");
+            let again = pair.sync();
+            assert_eq!((again.changed, again.removed, again.bytes), (0, 0, 0), "seed {seed}, round {round}");
+        }
+        assert_eq!(fs::read_dir(pair.path("outside")).unwrap().count(), 1, "seed {seed}");
+        assert_eq!(fs::read_to_string(pair.path("outside/a")).unwrap(), "not the project's", "seed {seed}");
+    }
+}
+
+#[test]
+fn what_git_ignores_stays_on_the_worker_and_unchanged_files_keep_their_time() {
+    let pair = Pair::new();
+    for (path, text) in [("here/.gitignore", "*.o\n/target/\n"), ("here/a.c", "a"), ("here/b.c", "b")] {
+        fs::write(pair.path(path), text).unwrap();
+    }
+    pair.sync();
+    let left = ["a.o", "target/debug/app", ".venv/.gitignore", ".venv/lib/x.py", "core", "new/deep/file"];
+    for path in left.map(|path| pair.path("there").join(path)) {
+        fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "*\n")).unwrap();
+    }
+    let times = || ["there/a.c", "there/b.c"].map(|path| pair.path(path).metadata().unwrap().modified().unwrap());
+    let before = times();
+    fs::write(pair.path("here/b.c"), "c").unwrap();
+    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, removed: 0, bytes: 1 });
+    assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true, true, true, true, false, false]);
+    assert!(!pair.path("there/new").exists());
+    assert!(times()[0] == before[0] && times()[1] > before[1]);
+}
+
+#[test]
+fn a_change_that_keeps_size_and_time_is_undone_even_where_the_job_rewrites_the_list() {
+    for rewrites_list in [false, true] {
+        let pair = Pair::new();
+        let file = pair.path("there/check.sh");
+        fs::write(pair.path("here/check.sh"), "exit 1").unwrap();
+        pair.sync();
+        pair.settle();
+        let time = file.metadata().unwrap().modified().unwrap();
+        fs::write(&file, "exit 0").and_then(|()| File::open(&file)?.set_modified(time)).unwrap();
+        if rewrites_list {
+            let mut list = Index::load(&pair.path("list"), &[7; 32]);
+            list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(Stamp::of(&file.metadata().unwrap()));
+            list.save(&pair.path("list"), &[8; 32]).unwrap();
+        }
+        assert_eq!(pair.sync().changed, 1);
+        assert_eq!(fs::read_to_string(file).unwrap(), "exit 1");
+    }
+}
+
+#[test]
+fn one_lease_has_one_project() {
+    let pair = Pair::new();
+    fs::write(pair.path("here/a"), "a").unwrap();
+    pair.sync();
+    let refused = pair.sync_as("another", 1).unwrap_err();
+    assert!(refused.to_string().contains("this lease has another project"), "{refused}");
+    assert_eq!(pair.sync_as("another", 2).unwrap().changed, 0);
+}
+
+/// Fetches `asked` from a worker that sends these files, and links where the text begins with `-> `. The lines said, or the error.
+fn fetched(pair: &Pair, asked: &str, comes: &[(&str, &str)]) -> Result<Vec<String>, String> {
+    let mut stream = Vec::new();
+    let mut to = Writer::new(&mut stream).unwrap();
+    for (path, text) in comes {
+        let (mode, data) = text.strip_prefix("-> ").map_or((0o106_755, *text), |target| (0o120_000, target));
+        to.add(Part::File(ProjectFile { path: (*path).into(), mode, hash: Vec::new() })).unwrap();
+        to.add(Part::Data(data.into())).and_then(|()| to.add(Part::End(ProjectFileEnd::default()))).unwrap();
+    }
+    to.say(Part::Done(ProjectDone::default())).unwrap();
+    drop(to);
+    let lines = Arc::new(Mutex::new(Vec::new()));
+    let said = Arc::clone(&lines);
+    let wanted =
+        Wanted { top: pair.path("here"), paths: vec![asked.into()], since: SystemTime::now(), suffix: ".job".into() };
+    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+    fetch(&wanted, &stream[..], &mut report).map_err(|error| error.to_string())?;
+    Ok(lines.lock().unwrap().clone())
+}
+
+#[test]
+fn results_are_written_through_no_link_and_into_no_repository() {
+    let pair = Pair::new();
+    let outside = format!("-> {}", pair.path("outside").display());
+    symlink(pair.path("outside"), pair.path("here/mine")).unwrap();
+    for (comes, says) in [
+        (&[("out/x", &outside[..])][..], "out/x: is a link to /"),
+        (&[("out/y", "-> ../../outside")], "out/y: is a link to ../../outside, outside the project"),
+        (&[("out/z", "-> up/../..")], "out/z: is a link to up/../.., outside the project"),
+        (&[("out/g", "-> ../.git/hooks")], "out/g: is a link to ../.git/hooks, outside the project"),
+        (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or a link here"),
+        (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or a link here"),
+        (&[(".git/config", "x")], ".git/config: nothing is fetched into .git"),
+        (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: nothing is fetched into .git"),
+    ] {
+        let lines = fetched(&pair, "", comes).unwrap();
+        assert!(lines.len() == 1 && lines[0].starts_with(says), "{comes:?}: {lines:?}");
+    }
+    assert_eq!(fs::read_dir(pair.path("outside")).unwrap().count(), 0);
+    assert_eq!(pair.seen("here"), [&b"mine"[..], b"out/up"]);
+    assert!(!pair.path("here/.git").exists());
+}
+
+#[test]
+fn results_that_were_not_asked_for_are_refused() {
+    let pair = Pair::new();
+    for path in ["Makefile", "outer/x", "out/../Makefile", "../outside/x", "/x", "out//x"] {
+        let refused = fetched(&pair, "out", &[(path, "x")]).unwrap_err();
+        assert!(refused.starts_with("the exchange of files is broken"), "{path}: {refused}");
+    }
+    assert_eq!(fetched(&pair, "out", &[("out/app", "x")]), Ok(Vec::new()));
+    assert_eq!(pair.seen("here"), [b"out/app"]);
+    assert_eq!(pair.path("here/out/app").metadata().unwrap().mode() & 0o7100, 0o100, "no set-user-id");
+}

@@ -1,0 +1,182 @@
+//! No job finds anything of the caches of another key, team or pool: under each containment, through links, and with the agent killed
+//! at each rename.
+//!
+//! Never here: what is kept and how much; see `tests/everyday/caches.rs`.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::Client;
+use remuda_wire::v1;
+
+use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::terminal::Terminal;
+
+/// Leaves a file named after the job's first argument in each kind of place that is kept.
+const LEAVE: &str =
+    r#"for at in ~/.cache/tool ~/.m2/repository ~/go/pkg/mod out; do mkdir -p $at; touch $at/left-by-$0; done"#;
+/// Counts such files, wherever the job can look; its argument is the agent's folder.
+const LOOK: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-1/kept/caches /proc/$PPID/root"$0" -name 'left-by-*' 2> /dev/null |
+    xargs -r stat -c %i | sort -u | wc -l"#;
+
+fn shape() -> Shape {
+    Shape { agents: &[1], pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() }, ..Shape::default() }
+}
+
+/// Jobs of one project.
+struct Jobs {
+    terminal: Terminal,
+    project: String,
+    state: String,
+}
+
+impl Jobs {
+    fn of(cluster: &Cluster) -> Result<Self> {
+        let [project, state] = ["shop", "agent-1"].map(|name| cluster.folder().join(name).display().to_string());
+        std::fs::create_dir(&project)?;
+        std::fs::write(Path::new(&project).join(".remudaignore"), "out\n")?;
+        Ok(Self { terminal: Terminal::of(cluster)?, project, state })
+    }
+
+    fn words<'a>(&'a self, who: &[&'a str], script: &'a str, argument: &'a str) -> Vec<&'a str> {
+        [&["run", &self.project, "--wait-clean"], who, &["--", "sh", "-c", script, argument]].concat()
+    }
+
+    async fn leave(&self, who: &[&str]) -> Result<()> {
+        self.terminal.ok(&self.words(who, LEAVE, "one")).await.map(drop)
+    }
+
+    async fn finds(&self, who: &[&str]) -> Result<u32> {
+        Ok(self.terminal.ok(&self.words(who, LOOK, &self.state)).await?.trim().parse()?)
+    }
+}
+
+const OWNER: &[&str] = &["--job-label", "job-key=shop", "--job-label", "team=web"];
+const OTHER_KEY: &[&str] = &["--job-label", "job-key=blog", "--job-label", "team=web"];
+const OTHER_TEAM: &[&str] = &["--job-label", "job-key=shop", "--job-label", "team=data"];
+
+async fn restart_agent(cluster: &mut Cluster, failpoints: &str) -> Result<()> {
+    cluster.agents[0].kill()?;
+    cluster.agents[0].start(failpoints)?;
+    cluster.all_available().await.map(drop)
+}
+
+#[test]
+fn others_find_nothing_under_any_containment() {
+    tried(shape(), async |cluster| {
+        let jobs = Jobs::of(cluster)?;
+        for containment in ["off", "namespaces", "own-uid", "strongest"] {
+            if containment == "own-uid" && !rustix::process::geteuid().is_root() {
+                continue;
+            }
+            cluster.agents[0].settings(&[&format!("containment={containment}")]);
+            restart_agent(cluster, "").await?;
+            jobs.leave(OWNER).await.context(containment)?;
+            let missing = &cluster.all_available().await?[0].missing_capabilities;
+            // A job that has the agent's rights could read what is kept, so nothing is.
+            let lacks = |name: &str| missing.iter().any(|found| found == name);
+            let is_open = lacks("own-uid") && (lacks("namespaces") || containment == "namespaces");
+            for (who, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, if is_open { 0 } else { 4 })] {
+                let found = jobs.finds(who).await.context(containment)?;
+                ensure!(found == expected, "{containment}: {who:?} finds {found} files; missing: {missing:?}");
+            }
+        }
+        cluster.agents[0].settings(&["containment=off"]);
+        restart_agent(cluster, "").await?;
+        until("what was kept to go", limits::WAIT, async || Ok((jobs.finds(OTHER_KEY).await? == 0).then_some(()))).await
+    });
+}
+
+#[test]
+fn a_worker_of_another_pool_on_the_same_host_finds_nothing() {
+    tried(shape(), async |cluster| {
+        let jobs = Jobs::of(cluster)?;
+        jobs.leave(OWNER).await?;
+        jobs.terminal.ok(&["pool", "create", "other", "--set", "cache_bytes=1GiB"]).await?;
+        let file = cluster.folder().join("agent-1.toml");
+        std::fs::write(&file, std::fs::read_to_string(&file)? + "[[workers]]\npool = \"other\"\nname = \"w-1\"\n")?;
+        restart_agent(cluster, "").await?;
+        ensure!(jobs.finds(&[OWNER, &["--pool", "other"]].concat()).await? == 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn links_that_a_job_leaves_bring_it_nothing() {
+    tried(shape(), async |cluster| {
+        let jobs = Jobs::of(cluster)?;
+        jobs.leave(OWNER).await?;
+        let store = Path::new(&jobs.state).join("workers/default.w-1/kept/caches");
+        // Where nothing is kept there is nothing to take.
+        let Some(cache) = std::fs::read_dir(store).ok().and_then(|mut caches| caches.next()) else {
+            ensure!(std::env::var_os("CI").is_none(), "nothing was kept");
+            return Ok(());
+        };
+        let host = cluster.folder().join("host/repository");
+        std::fs::create_dir_all(&host)?;
+        std::fs::write(host.join("left-by-the-host"), "")?;
+        let links = format!(
+            "cd; rm -r .cache; mkdir go; ln -s {0}/.cache .cache; ln -s {0}/work .npm; ln -s {1}/.. .m2; ln -s {0} go/pkg",
+            cache?.path().display(),
+            host.display()
+        );
+        jobs.terminal.ok(&jobs.words(OTHER_TEAM, &links, "links")).await?;
+        ensure!(jobs.finds(OTHER_TEAM).await? == 0 && jobs.finds(OWNER).await? == 4);
+        ensure!(host.join("left-by-the-host").exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn an_agent_that_is_killed_at_any_rename_gives_others_nothing() {
+    tried(shape(), async |cluster| {
+        let jobs = Jobs::of(cluster)?;
+        jobs.leave(OWNER).await?;
+        if jobs.finds(OWNER).await? == 0 {
+            ensure!(std::env::var_os("CI").is_none(), "nothing was kept");
+            return Ok(());
+        }
+        for place in ["after_taken", "after_part_taken", "after_part_kept", "before_kept"] {
+            restart_agent(cluster, &format!("agent.cache.{place}=abort*1")).await?;
+            cluster.agents[0].open_gate()?;
+            let job = jobs.terminal.begin(&jobs.words(OWNER, "true", "dies"))?;
+            cluster.agents[0].aborted(limits::WAIT).await.context(place)?;
+            cluster.agents[0].start("")?;
+            jobs.terminal.end(job).await?;
+            for (who, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, 4)] {
+                let found = jobs.finds(who).await.context(place)?;
+                ensure!(found == expected, "{place}: {who:?} finds {found} files");
+            }
+        }
+        ensure!(cluster.agents[0].marks().len() == 4, "{:?}", cluster.agents[0].marks());
+        Ok(())
+    });
+}
+
+#[test]
+fn the_account_says_which_team_a_job_has() {
+    tried(shape(), async |cluster| {
+        let (jobs, folder) = (Jobs::of(cluster)?, cluster.folder().to_owned());
+        let [admin, ann, bob, eve] = ["admin", "ann", "bob", "eve"].map(|name| folder.join(name).display().to_string());
+        let socket = format!("unix:{}", folder.join("replica-1/admin.sock").display());
+        let first = ["--endpoints", &socket, "account", "create", "admin", "--role", "admin", "--out", &admin];
+        jobs.terminal.ok(&first).await?;
+        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
+        for (name, file, team) in
+            [("ann", &ann, &["--team", "web"][..]), ("bob", &bob, &["--team", "web"]), ("eve", &eve, &[])]
+        {
+            let words = ["--token-file", &admin, "account", "create", name, "--role", "client", "--out", file];
+            until("the admin to be known", limits::WAIT, async || {
+                Ok(jobs.terminal.ok(&[&words, team].concat()).await.ok())
+            })
+            .await?;
+        }
+        let with = |file, labels| [&["--token-file", file][..], labels].concat();
+        jobs.leave(&with(&ann, OTHER_TEAM)).await?;
+        let kept = jobs.finds(&with(&ann, OTHER_TEAM)).await?;
+        ensure!(kept == 4 || std::env::var_os("CI").is_none(), "{kept} files were kept");
+        ensure!(jobs.finds(&with(&eve, OWNER)).await? + jobs.finds(&with(&eve, OTHER_TEAM)).await? == 0);
+        ensure!(jobs.finds(&with(&bob, OWNER)).await? == kept);
+        Ok(())
+    });
+}

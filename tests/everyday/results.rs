@@ -1,0 +1,70 @@
+//! People bring reports and programs back with `--fetch`, also from jobs that fail. A name in brackets is the report of another tool's
+//! user that a case is made after.
+
+use anyhow::Result;
+
+use crate::machine::Machine;
+
+#[test]
+fn results_come_back_to_their_paths() -> Result<()> {
+    Machine::with_dev(&[])?.shows(&[
+        (
+            "the executable bit, there and back (codalab/codalab-worksheets#2099)",
+            "printf '#!/bin/sh\\necho ok\\n' > s; remuda run . -- true; chmod +x s
+            remuda run . --fetch copy -- sh -c './s && cp s copy'; ./copy",
+            "ok\nok\n",
+        ),
+        (
+            "the job fails, and one result is missing (openclaw/crabbox#1391)",
+            "remuda run . --fetch absent --fetch report -- sh -c 'echo 3 failed > report; exit 23'; echo $?; cat report",
+            "warning: on the worker: absent: no such file{}\n23\n3 failed\n",
+        ),
+        (
+            "a subfolder (earthly/earthly#3531)",
+            "mkdir t; touch t/f
+            for status in 0 1; do remuda run t --fetch r -- sh -c \"touch r; exit $status\"; find . -name r -print -delete; done
+            cd t; remuda run . --fetch ../target/o -- sh -c 'mkdir ../target; echo above > ../target/o'; cat ../target/o",
+            "./t/r\n./t/r\nabove\n",
+        ),
+        (
+            "what is in the folder here stays (earthly/earthly#512)",
+            "echo out/ > .gitignore; mkdir out; touch out/notes; remuda run . --fetch out -- sh -c 'mkdir out; touch out/c'; ls out",
+            "c\nnotes\n",
+        ),
+        (
+            "the report of the run before (openclaw/crabbox#1492)",
+            "echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report; sleep 0.02'; remuda run . --fetch report -- false",
+            "warning: on the worker: report: was there before this job, which has not written it\n",
+        ),
+        (
+            "a link on the way (actions/upload-artifact#134)",
+            "remuda run . --fetch b/release/app -- sh -c 'mkdir -p b/x86; echo app > b/x86/app; ln -s x86 b/release'
+            cat b/release/app",
+            "app\n",
+        ),
+        (
+            "patterns",
+            "remuda run . --fetch '**/*.xml' -- sh -c 'mkdir -p a/b; touch t.xml a/b/u.xml a/v.txt'; find * -type f | sort",
+            "README\na/b/u.xml\nt.xml\n",
+        ),
+        (
+            "an edit here while a formatter runs there",
+            "(when '[ -s ../up ]'; echo mine > README; echo) |
+                remuda run . --job fmt --fetch . -- sh -c 'echo up; read x; echo formatted > README' > ../up
+            cat README README.*",
+            "warning: README: was changed here meanwhile, and stays: the job's is README.{}\nmine\nformatted\n",
+        ),
+        (
+            "a job's repository and its links to this machine",
+            "cp .git/config ../config
+            remuda run . --fetch . -- sh -c 'mkdir .git; echo x > .git/config; ln -s /etc etc; touch new'
+            cmp .git/config ../config; ls",
+            "warning: etc: is a link to /etc, outside the project, and is left out\nREADME\nnew\n",
+        ),
+        (
+            "a path outside the project is refused before the job",
+            "remuda run . --fetch ../x -- echo ran; echo $?",
+            "error: {}\nhint: {}\n125\n",
+        ),
+    ])
+}

@@ -1,0 +1,113 @@
+//! The first hour at a terminal of 80 columns, and the same in a pipe: a project is run, a job waits, a worker is held for a while.
+//! A name in brackets is the report of another tool's user that a case is made after.
+
+use anyhow::Result;
+
+use crate::machine::Machine;
+
+const SHOP: &str = r#"printf 'test: cart.o\n\t@echo 40 passed | tee report.xml; grep -q mended cart.c\ncart.o: cart.c\n\tcp cart.c $@\n' > Makefile
+    touch cart.c; printf '*.o\nreport.xml\n' > .gitignore"#;
+
+#[test]
+fn from_a_project_to_a_result() -> Result<()> {
+    let session = |how: &str| {
+        format!(
+            "{SHOP}; {how} 'remuda run . -- make test; echo $?'; echo mended > cart.c
+            {how} 'remuda run . --fetch report.xml -- make test'; cat report.xml"
+        )
+    };
+    Machine::with_dev(&[])?.shows(&[
+        (
+            "at a terminal",
+            &session("typed"),
+            "default/w-{}: make-{}, 4 files sent ({} B, {} s)\ncp cart.c cart.o\n40 passed\nmake: *** {} Error 1\n2\n\
+             default/w-{}: make-{}, 1 of 4 files changed\ncp cart.c cart.o\n40 passed\ndefault/w-{}: report.xml fetched\n40 passed\n",
+        ),
+        (
+            "in a pipe",
+            &session("eval"),
+            "cp cart.c cart.o\n40 passed\nmake: *** {} Error 1\n2\ncp cart.c cart.o\n40 passed\n40 passed\n",
+        ),
+        (
+            "a worker for a while",
+            &format!(
+                "{SHOP}; echo mended > cart.c
+                typed 'remuda acquire; remuda exec . -- make -s test; remuda cp :cart.o .; remuda return'; cat cart.o"
+            ),
+            "default/w-{} is yours {}\n{}default/w-{}: {}4 files sent ({})\n40 passed\ndefault/w-{} is clean again ({} s).\nmended\n",
+        ),
+        (
+            "a shell with nothing held",
+            "(when 'remuda jobs | grep running'; echo 'ls; exit 3') | typed 'remuda shell .; echo status $?' | tail -n 3 | grep -o 'README\\|status.*'
+            when 'remuda jobs | grep -c running | grep -x 0'",
+            "README\nstatus 3\n",
+        ),
+        ("a script", "remuda acquire -- sh -c 'remuda exec . -- cat README; exit 4'; echo $?", "x\n4\n"),
+    ])
+}
+
+/// Types a `run` that waits, and presses Ctrl-C once its line is there; prints that line.
+const WAITS: &str = r#"waits() {
+        : > ../seen; (when 'grep waiting ../seen'; printf '\3') | raw "remuda run $1 -- echo ran" > ../seen
+        tr '\r' '\n' < ../seen | sed 's/\x1b\[K//; s/\^C//' | grep . | sort -u
+    }"#;
+
+#[test]
+fn a_job_that_waits_says_what_for() -> Result<()> {
+    let machine = Machine::with_dev(&["--workers", "1"])?;
+    machine.ok("remuda acquire --job build-7")?;
+    machine.shows(&[
+        (
+            "each reason has its words (hashicorp/waypoint#4279)",
+            &format!(
+                "{WAITS}; waits; COLS=120 waits '--selector gpu=h100'
+                remuda pool create empty > /dev/null; waits '--pool empty'; remuda pool delete empty > /dev/null"
+            ),
+            "waiting for a worker of default: place 1. 1 in use\n\
+             waiting for a worker of default: none has gpu=h100. Labels there: arch={}os=linux\n\
+             waiting for a worker of empty: the pool has no workers\n",
+        ),
+        (
+            "a narrow terminal, and Ctrl-C (bombshell-dev/clack#132, earonesty/grun#1)",
+            &format!("{WAITS}; COLS=25 waits; when 'remuda jobs | grep -c waiting | grep -x 0'"),
+            "waiting for a worker of…\n",
+        ),
+        (
+            "a pipe gets no line that is drawn anew (pingcap/tiup#2657)",
+            "remuda run --wait 2s -- echo ran; echo $?",
+            "error: no worker of pools/default became free within 2s: 1 in use\nhint: `remuda jobs` {}\nreason: NO_AVAILABLE_WORKER\n125\n",
+        ),
+        (
+            "the list, and one job",
+            "remuda run --job test-1 --wait 1m -- true & when 'remuda jobs | grep test-1'
+            typed 'remuda jobs' | tr -s ' '; typed 'remuda jobs test-1' | head -n 1; remuda jobs build-7 | head -n 2
+            remuda jobs -o jsonl | wc -l; kill $!; wait; when 'remuda jobs | grep -c waiting | grep -x 0'",
+            "JOB STATE WORKER SINCE BY ABOUT\ntest-1 waiting default {}s {} place 1{}\nbuild-7 running default/w-1 {}\n\
+             test-1 has waited for a worker of default for {}s: place 1. 1 in use.\nbuild-7 has run for {}.\n  worker    default/w-1 on {}\n2\n",
+        ),
+        (
+            "names stay whole in a narrow table, and all of it in a pipe (rocky-data/rocky#2025)",
+            "COLS=30 typed 'remuda worker list'; COLS=0 typed 'remuda worker list' | grep -c os=linux; remuda worker list | grep -c os=linux",
+            "WORKER       STATE {}…\ndefault/w-1  Busy {}…\n1\n1\n",
+        ),
+        (
+            "several pools (flux-framework/flux-core#4603)",
+            "remuda return > /dev/null; remuda pool create b > /dev/null; remuda run -- true; REMUDA_POOL=default remuda run -- echo 1
+            export REMUDA_POOL=gone; remuda run --pool default -- echo 2; remuda run -- true 2>&1 | head -n 1",
+            "error: name a pool with --pool or REMUDA_POOL: b, default\nhint: {}\n1\n2\n\
+             error: pool gone not found: REMUDA_POOL names it; the cluster has b, default\n",
+        ),
+    ])
+}
+
+#[test]
+fn dev_says_what_to_type_next() -> Result<()> {
+    Machine::bare()?.shows(&[(
+        "its lines, typed in another terminal",
+        "printf 'test:\\n\\t@echo tested\\n' > Makefile; (
+            when 'grep \"remuda run [.]\" ../seen'; eval \"$(tr -d '\\r' < ../seen | grep '^  ')\" > ../said 2>&1; printf '\\3'
+        ) | raw 'remuda dev --data-dir ../dev --base-port 0 --replicas 1 --workers 2' > ../seen
+        grep -c 'Console: http://127.0.0.1:' ../seen; cat ../said",
+        "1\nhello\ntested\n",
+    )])
+}
