@@ -94,7 +94,7 @@ fn a_worker_of_another_pool_on_the_same_host_finds_nothing() {
         jobs.leave(OWNER).await?;
         jobs.terminal.ok(&["pool", "create", "other", "--set", "cache_bytes=1GiB"]).await?;
         let file = cluster.folder().join("agent-1.toml");
-        std::fs::write(&file, std::fs::read_to_string(&file)? + "[[workers]]\npool = \"other\"\nname = \"w-1\"\n")?;
+        std::fs::write(&file, std::fs::read_to_string(&file)? + "[[workers]]\npool = \"other\"\nname = \"w-9\"\n")?;
         restart_agent(cluster, "").await?;
         ensure!(jobs.finds(&[OWNER, &["--pool", "other"]].concat()).await? == 0);
         Ok(())
