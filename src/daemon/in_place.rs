@@ -40,12 +40,20 @@ pub fn write_new_files_in_place(folder: &Path) -> io::Result<()> {
     if copies_on_write(&folder)? { set(&folder) } else { Ok(()) }
 }
 
+/// Whether a file or folder is on btrfs.
+///
+/// # Errors
+/// The file system does not say.
+pub fn is_on_btrfs(file: impl AsFd) -> io::Result<bool> {
+    Ok(fstatfs(file)?.f_type == BTRFS)
+}
+
 /// Whether the file system writes what changes in this file to a new place.
 ///
 /// # Errors
 /// Any of the file system.
 pub fn copies_on_write(file: &File) -> io::Result<bool> {
-    Ok(fstatfs(file)?.f_type == BTRFS && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
+    Ok(is_on_btrfs(file)? && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
 }
 
 fn set(file: impl AsFd) -> io::Result<()> {

@@ -57,5 +57,15 @@ fn caches_stay_within_their_size() -> Result<()> {
         fill newest huge 6M; below 2; has newest; has old
         remuda pool update default --set cache_bytes=0 > /dev/null; has newest; below 0; has old"
     );
-    Machine::with_dev(&["--workers", "1"])?.shows(&[("what was unused longest goes", &lines, "a\n\na\nc\nc\na\n\n\n")])
+    // The pool asks for three quarters of what is free: enough to stay in use, and less than twice as much.
+    let short = format!(
+        "{begin}
+        remuda pool update default --set cache_bytes=5MiB > /dev/null; fill old a 1M; has old
+        remuda pool update default --set health.disk_free_bytes=$(($(df -B1 --output=avail ~ | tail -n 1) * 3 / 4)) > /dev/null
+        has old; has old; remuda worker list | grep -c Maintenance"
+    );
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
+        ("what was unused longest goes", &lines, "a\n\na\nc\nc\na\n\n\n"),
+        ("a disk that is short", &short, "a\na\n\n0\n"),
+    ])
 }

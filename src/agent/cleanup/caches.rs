@@ -170,7 +170,7 @@ fn empty_trash(store: &Path, mut walker: Walker<'_>) -> Result<(), StepError> {
     caches::open(CWD, store.join(TRASH)).map_or(Ok(()), |trash| walker.empty(trash))
 }
 
-/// Deletes caches of any worker while the disk is short, those that were unused for longest first.
+/// Deletes caches of any worker from a disk that is short until it is not, those that were unused for longest first.
 pub(super) fn make_room(
     host: &Host,
     control: &Control,

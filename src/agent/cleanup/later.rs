@@ -9,7 +9,7 @@
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use remuda_wire::v1::CleaningPlan;
 use rustix::fs::AtFlags;
@@ -23,6 +23,9 @@ use crate::folders::aside;
 use crate::host::Host;
 use crate::os::open;
 use crate::processes::{Control, StepError};
+
+/// How long btrfs may take to count what was deleted as free.
+const FREEING: Duration = Duration::from_secs(2);
 
 /// Deletes whenever it is asked to, and at once what is there already, until `stop`.
 pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop: CancellationToken) {
@@ -60,12 +63,13 @@ impl FreeDisk {
         }
     }
 
-    /// Whether less than twice that is free: the next job needs room, too.
-    fn is_short(self, folder: impl AsFd) -> bool {
-        let below =
-            |free: u64, all: u64, permille: u64| u128::from(free) * 500 < u128::from(all) * u128::from(permille);
+    /// Whether less than so many times that is free.
+    fn lacks(self, times: u64, folder: impl AsFd) -> bool {
+        let below = |free: u64, all: u64, permille: u64| {
+            u128::from(free / times) * 1000 < u128::from(all) * u128::from(permille)
+        };
         rustix::fs::fstatvfs(folder).is_ok_and(|disk| {
-            disk.f_bavail.saturating_mul(disk.f_frsize) / 2 < self.bytes
+            disk.f_bavail.saturating_mul(disk.f_frsize) / times < self.bytes
                 || below(disk.f_bavail, disk.f_blocks, self.permille)
                 || below(disk.f_favail, disk.f_files, self.inodes_permille)
         })
@@ -76,24 +80,37 @@ impl FreeDisk {
 /// may take as long as `control` says.
 pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Result<(), StepError> {
     let Some(state) = open::open_folder(host.state(), host.capabilities().openat2)? else { return Ok(()) };
-    if !is_low(&state) && !least.is_short(&state) {
+    // Twice: the next job needs room, too.
+    let is_short = || least.lacks(2, &state);
+    if !is_low(&state) && !is_short() {
         return Ok(());
     }
-    let is_short = || {
-        if least.is_short(&state) || is_low(&state) {
-            // btrfs counts what was deleted as free only then.
+    // Some file systems count what was deleted as free only after a sync.
+    let stays_short = || {
+        if is_short() || is_low(&state) {
             rustix::fs::syncfs(&state)?;
         }
-        Ok(least.is_short(&state))
+        Ok(is_short())
     };
-    let deleted = delete(host, control, |walker| walker).and_then(|()| match least.is_short(&state) {
-        true => caches::make_room(host, control, is_short),
-        false => Ok(()),
+    let deleted = delete(host, control, |walker| walker).and_then(|()| {
+        wait_for_btrfs(&state, least, control)?;
+        if stays_short()? { caches::make_room(host, control, stays_short) } else { Ok(()) }
     });
     match deleted {
-        Ok(()) | Err(StepError::TimedOut) => Ok(is_short().map(drop)?),
+        Ok(()) | Err(StepError::TimedOut) => Ok(stays_short().map(drop)?),
         Err(error) => Err(error),
     }
+}
+
+/// btrfs frees a file that was deleted while it was being written in a thread of its own, some syncs later.
+fn wait_for_btrfs(folder: &impl AsFd, least: FreeDisk, control: &Control) -> Result<(), StepError> {
+    let (is_btrfs, began) = (remuda_daemon::in_place::is_on_btrfs(folder)?, Instant::now());
+    while is_btrfs && least.lacks(1, folder) && began.elapsed() < FREEING {
+        control.check()?;
+        rustix::fs::syncfs(folder).map_err(std::io::Error::from)?;
+        std::thread::sleep(FREEING / 40);
+    }
+    Ok(())
 }
 
 /// Deletes all that is closed, of every worker. An error out of time, cancelled, or where a folder cannot be read.
