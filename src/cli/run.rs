@@ -150,7 +150,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     // Meanwhile `remuda exec` and `remuda shell` find it.
     let stored = StoredLease::new(lease.key());
-    let end = execute(&client, lease.clone(), (job, &mut files), &mut signals).await;
+    let terms = Terms::of(&client, lease.worker());
+    let end = terms.bind(execute(&client, lease.clone(), (job, &mut files), &mut signals)).await;
     let fetched = match &end {
         Ok(End::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
         Ok(End::Signalled(..)) | Err(_) => Ok(()),
@@ -170,7 +171,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let returned = give_back(&client, &lease, (outcome, exit_code), wait, &mut signals).await;
     // The first failure is what the user needs to know; a failed return is printed as well.
     match (end, returned) {
-        (Ok(_), Err(failure)) => Err(failure),
+        (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
         (Ok(End::Signalled(signal, _)), Ok(_)) | (Ok(End::Exited(_)), Ok(Some(signal))) => Ok(signalled(signal)),
         (Ok(End::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
         (Err(failure), returned) => {
@@ -306,7 +307,6 @@ async fn execute(
     (job, files): (JobCommand, &mut Files),
     signals: &mut Signals,
 ) -> Result<End, Failure> {
-    let terms = Terms::of(client, lease.worker());
     let sent = match files.send((client, &lease), signals).await {
         Err(Failure::Interrupted) => return Ok(End::Signalled(signals.first(), None)),
         sent => sent?.map(|sent| format!(", {sent}")),
@@ -314,7 +314,7 @@ async fn execute(
     tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
     let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
     let execution = Arc::new(merged_if_one(execution));
-    terms.bind(follow(&execution, (client, lease), job, signals)).await
+    follow(&execution, (client, lease), job, signals).await
 }
 
 /// The command's output is one where ours is.

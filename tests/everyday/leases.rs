@@ -128,7 +128,7 @@ fn a_shell_has_a_worker_of_its_own(machine: &Machine) -> Result<()> {
 }
 
 fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
-    let acquire = "remuda acquire --pool default/w-1 --wait 30s --ttl 5m > /dev/null 2>&1";
+    machine.ok("remuda acquire --pool default/w-1 --wait 30s --ttl 5m")?;
     for (lines, status, says) in [
         // As `rsync -e 'remuda exec'` does.
         ("remuda exec w-1 sh -c 'exit 5'", 5, ""),
@@ -144,7 +144,7 @@ fn what_others_type_is_understood(machine: &Machine) -> Result<()> {
         ("remuda exec -it w-1 -- sh", 125, "remuda shell w-1 -- sh"),
         ("remuda run -it --pool default -- bash", 125, "remuda shell --pool default -- bash"),
     ] {
-        let said = machine.types(&format!("{acquire}; {lines}; exit $?"))?;
+        let said = machine.types(&format!("{lines}; exit $?"))?;
         ensure!(said.status.code() == Some(status) && said.err.contains(says), "{lines}: {said:?}");
     }
     machine.ok("remuda return w-1 > /dev/null").map(drop)

@@ -80,7 +80,7 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     if lease.standing().ended.is_none() {
         let returned = give_back(client, &lease, (outcome, status), Wait::No, &mut signals).await;
         match (&ended, returned) {
-            (Ok(_), Err(failure)) => return Err(failure),
+            (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
             (_, Ok(_)) => {}
         }
@@ -107,12 +107,13 @@ async fn follow(command: &[OsString], file: &Path, mut lease: Lease, signals: &m
             return Ok(if error.kind() == ErrorKind::NotFound { NO_COMMAND } else { NOT_EXECUTABLE });
         }
     };
-    let mut is_held = true;
+    let (mut is_held, mut is_signalled) = (true, false);
     loop {
         tokio::select! {
             biased;
             // Before the end that it may have brought about.
             signal = signals.next() => {
+                is_signalled = true;
                 if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_front()) {
                     send(&child, signal);
                 }
@@ -122,7 +123,14 @@ async fn follow(command: &[OsString], file: &Path, mut lease: Lease, signals: &m
                     send(&child, signal);
                 }
             }
-            ended = child.wait() => return Ok(status_of(ended.map_err(|error| Failure::other(error.to_string()))?)),
+            ended = child.wait() => {
+                let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
+                if status == signalled(INTERRUPT) && !is_signalled && is_in_front() {
+                    // The same Ctrl-C is on its way to us, and must not count as one during the return.
+                    let _ = tokio::time::timeout(crate::signals::GOODBYE, signals.next()).await;
+                }
+                return Ok(status);
+            }
             failure = lost(&mut lease), if is_held => {
                 if is_removed(file).await {
                     is_held = false;

@@ -9,7 +9,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use remuda_client::{Client, Error, WorkerId};
+use remuda_client::{Client, Error, WorkerId, WorkerReturnError};
 use remuda_wire::reasons;
 use remuda_wire::v1::{GetPoolRequest, LeaseSettings, PoolSpec};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -84,10 +84,19 @@ impl Terms {
     }
 
     /// Lets a job run under these terms: says in time when it will be ended, and afterwards that this was why.
-    pub(super) async fn bind<T>(self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    pub(super) async fn bind<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let ended = tokio::select! {
             ended = job => ended,
             never = self.warn_of_end() => match never {},
+        };
+        self.explain(ended).await
+    }
+
+    /// Adds to a failure that these terms have ended the lease, where they have. A return may be the first to learn of that.
+    pub(super) async fn explain<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
+        let explained = async |error: Error| {
+            let message = self.explain_end(error.message().to_owned()).await;
+            Error::own(error.reason(), error.code(), error.outcome(), message)
         };
         match ended {
             Err(Failure::JobLost { message, reason }) => {
@@ -95,8 +104,10 @@ impl Terms {
             }
             // The agent may tell of the end before a renewal does.
             Err(Failure::Call(error)) if error.is(reasons::LEASE_ENDED.name) || error.is(reasons::STALE_LEASE.name) => {
-                let message = self.explain_end(error.message().to_owned()).await;
-                Err(Error::own(error.reason(), error.code(), error.outcome(), message).into())
+                Err(explained(error).await.into())
+            }
+            Err(Failure::Return(WorkerReturnError::Stale(error))) => {
+                Err(WorkerReturnError::Stale(explained(error).await).into())
             }
             ended => ended,
         }
