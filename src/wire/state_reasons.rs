@@ -61,13 +61,13 @@ state_reasons! {
     MAINTENANCE maintenance MaintenanceReason "of a worker in Maintenance" {
         DiskLow DISK_LOW
             "The worker's host has too little free disk space for the pool's settings."
-            "Free disk space on the host; the worker is checked again by itself. `remuda pool get` shows health.disk_free_bytes and health.disk_free_permille."
+            "Free disk space on the host; the worker is checked again by itself. `remuda pool get --all` shows health.disk_free_bytes and health.disk_free_permille."
         InodesLow INODES_LOW
             "The file system of the worker's folder has too few free inodes."
-            "Remove files on the host; the worker is checked again by itself. `remuda pool get` shows health.inodes_free_permille."
+            "Remove files on the host; the worker is checked again by itself. `remuda pool get --all` shows health.inodes_free_permille."
         MemoryLow MEMORY_LOW
             "The worker's host has too little available memory for the pool's settings."
-            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get` shows health.memory_available_bytes."
+            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get --all` shows health.memory_available_bytes."
         LoadHigh LOAD_HIGH
             "The worker's host is busier than the pool's settings permit."
             "Find out what keeps the host busy; the worker is checked again by itself. `remuda returns get` shows what was measured."
@@ -106,7 +106,7 @@ state_reasons! {
             "Run `remuda worker resume` to put it back."
         SwapHigh SWAP_HIGH
             "The worker's host uses more swap space than the pool permits."
-            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get` shows health.swap_used_permille."
+            "Find out what uses the memory of the host; the worker is checked again by itself. `remuda pool get --all` shows health.swap_used_permille."
         FilesystemReadOnly FILESYSTEM_READ_ONLY
             "The file system of the worker's folder is read-only."
             "Look for disk errors in the host's kernel log: the kernel remounts a file system so when its disk fails."
@@ -115,7 +115,7 @@ state_reasons! {
             "Find out what used the memory, then run `remuda worker resume`, which resets the count."
         LinkSlow LINK_SLOW
             "The way from the worker's agent to the replicas takes longer than the pool permits."
-            "Check the network between them; the worker is checked again by itself. `remuda pool get` shows health.round_trip_ms."
+            "Check the network between them; the worker is checked again by itself. `remuda pool get --all` shows health.round_trip_ms."
         ProbeUnknown PROBE_UNKNOWN
             "A health probe of the pool could not tell whether the worker is healthy."
             "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked again by itself."

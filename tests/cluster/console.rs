@@ -119,7 +119,8 @@ fn files(cluster: &Cluster) -> Result<()> {
     let again = ask(cluster, "GET /console/pages/pool.js", "", &[("if-none-match", tag)])?;
     ensure!(again.status == 304 && again.body.is_empty(), "{again:?}");
     ensure!(ask(cluster, "GET /console/nothing.js", "", &[])?.status == 404);
-    ensure!(ask(cluster, "GET /console", "", &[])?.head.contains("location: /console/"));
+    // From where the browser is, which may be below a path of a proxy.
+    ensure!(ask(cluster, "GET /console", "", &[])?.head.contains("location: console/"));
     Ok(())
 }
 

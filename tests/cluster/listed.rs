@@ -43,7 +43,7 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
         let [named, second, pair] = ["named", "second", "pair"].map(|job| waiter.job_id == job);
         let expected = v1::Waiter {
             pool: pool.into(),
-            job_labels: if second { HashMap::from([("team".into(), "a".into())]) } else { HashMap::new() },
+            job_labels: if second { crate::shown::job_labels() } else { HashMap::new() },
             selector: if pair { "rack=7" } else { "" }.into(),
             priority: if named { 9 } else { 0 },
             fits: Some(v1::WorkerCounts { busy: 1, ..Default::default() }),

@@ -183,7 +183,7 @@ impl Held {
 }
 
 /// An acquire of the worker.
-fn job_labels() -> HashMap<String, String> {
+pub(crate) fn job_labels() -> HashMap<String, String> {
     HashMap::from([("team".into(), "a".into()), ("job-key".into(), "shop".into())])
 }
 

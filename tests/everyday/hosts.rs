@@ -137,6 +137,7 @@ const RUN: &str = "remuda run --pool default --wait 30s -- sh -c 'echo $REMUDA_W
 /// Gives what a job said on the worker that is left, and the number of the dead agent.
 fn kill_the_next_agent(machine: &Machine) -> Result<(String, &'static str)> {
     // The worker that has been free for longest is next, which the first job has shown.
+    machine.ok("remuda pool update default --set choice=least_recently_used")?;
     let last = machine.ok(RUN)?;
     until("both workers to be free", || Ok(machine.ok("remuda worker list")?.matches("Available").count() == 2))?;
     let next = if last.trim().ends_with("w-1") { "2" } else { "1" };

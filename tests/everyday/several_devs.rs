@@ -54,8 +54,9 @@ fn a_terminal_is_told_where_the_cluster_is(machine: &Machine) -> Result<()> {
     let dev = "remuda dev --base-port 0 --replicas 1 --workers 0";
     let seen = machine
         .ok(&format!("touch seen; {{ {interrupt}; }} | timeout 50 script -qefc '{dev}' /dev/null | tee seen"))?;
-    let endpoint = seen.lines().find(|line| line.starts_with("127.0.0.1:")).context("an endpoint")?.trim();
-    ensure!(seen.contains(&format!("clients need: export REMUDA_ENDPOINTS={endpoint}")), "{seen}");
+    let endpoint = seen.lines().find_map(|line| line.strip_prefix("  export REMUDA_ENDPOINTS=127.0.0.1:"));
+    let port: u16 = endpoint.context("an endpoint")?.trim().parse()?;
+    ensure!(seen.contains(&format!("Console: http://127.0.0.1:{}/console/", port + 2)), "{seen}");
     Ok(())
 }
 

@@ -352,8 +352,11 @@ async fn die(deaths: impl Iterator<Item = Death>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wherever_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
-    let places = failpoint::places::AGENT.iter().map(|place| Death { place, hit: 1, plan });
-    die(places).await;
+    // Those of caches take several leases: `tests/cluster/caches.rs` has the four.
+    let (of_caches, places): (Vec<_>, Vec<&'static str>) =
+        failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
+    assert_eq!(of_caches.len(), 4);
+    die(places.into_iter().map(|place| Death { place, hit: 1, plan })).await;
 }
 
 /// Steps whose effects do not meet, each held up for as long.

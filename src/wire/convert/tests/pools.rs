@@ -166,7 +166,8 @@ fn every_setting_is_shown_as_it_was_given() {
         max_uses: 43,
         max_age: seconds(44),
         priority_max: 45,
-        cache_bytes: 46 << 20,
+        // It excludes bounds of growth, and is tried below.
+        cache_bytes: 0,
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: seconds(51),
             retry_after_max: seconds(52),
@@ -189,7 +190,12 @@ fn every_setting_is_shown_as_it_was_given() {
     // The steps follow from the other settings of cleaning. Thresholds have a test of their own.
     assert_eq!(std::mem::take(&mut shown.cleaning.as_mut().unwrap().steps).len(), 10);
     assert_eq!(shown.health.take().unwrap().probes, probes());
-    assert_eq!(shown, v1::PoolSpec { health: None, ..given });
+    assert_eq!(shown, v1::PoolSpec { health: None, ..given.clone() });
+
+    let cache_bytes = 46 << 20;
+    let shown = pool::spec_out(&create(v1::PoolSpec { cache_bytes, ..Default::default() }).unwrap());
+    assert_eq!((shown.cache_bytes, shown.choice()), (cache_bytes, v1::Choice::Warm));
+    assert_eq!(create(v1::PoolSpec { cache_bytes, ..given }).unwrap_err().0[0].field, "spec.cache_bytes");
 }
 
 #[test]
