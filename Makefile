@@ -2,7 +2,7 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed check fix golden reference figures bench growth optimized package package-test container-test deployments deps
+.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects check fix golden reference figures bench growth optimized package package-test container-test deployments deps
 
 ## The main job: three replicas, four workers, a leader killed in the middle of a return.
 demo: deps
@@ -96,6 +96,10 @@ speed:
 	.ci/deps check
 	REMUDA_SPEED_FOLDER="$(DISK)" cargo test --release --workspace --lib -- --ignored --nocapture --test-threads 1 against_rm
 
+## `remuda run .` beside rsync, for projects of 20 and of 50,000 files, from a release build. As root; needs rsync.
+projects: deps
+	cargo build --release --bin remuda --bin remuda-supervisor
+	cluster/bench/projects "$(TARGET)/release"
 ## Format, lints, protocol and docs; changes nothing.
 check:
 	.ci/deps check
