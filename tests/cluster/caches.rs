@@ -3,11 +3,12 @@
 //!
 //! Never here: what is kept and how much; see `tests/everyday/caches.rs`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
+use serde_json::Value;
 
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::terminal::Terminal;
@@ -44,6 +45,14 @@ impl Jobs {
 
     async fn leave(&self, who: &[&str]) -> Result<()> {
         self.terminal.ok(&self.words(who, LEAVE, "one")).await.map(drop)
+    }
+
+    /// Where the cache of the first job is. None on a host that keeps none, which CI's must.
+    fn only_cache(&self) -> Result<Option<PathBuf>> {
+        let caches = std::fs::read_dir(Path::new(&self.state).join("workers/default.w-1/kept/caches"));
+        let cache = caches.into_iter().flatten().flatten().find(|entry| entry.file_name() != "trash");
+        ensure!(cache.is_some() || std::env::var_os("CI").is_none(), "nothing was kept");
+        Ok(cache.map(|entry| entry.path()))
     }
 
     async fn finds(&self, who: &[&str]) -> Result<u32> {
@@ -106,18 +115,13 @@ fn links_that_a_job_leaves_bring_it_nothing() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.leave(OWNER).await?;
-        let store = Path::new(&jobs.state).join("workers/default.w-1/kept/caches");
-        // Where nothing is kept there is nothing to take.
-        let Some(cache) = std::fs::read_dir(store).ok().and_then(|mut caches| caches.next()) else {
-            ensure!(std::env::var_os("CI").is_none(), "nothing was kept");
-            return Ok(());
-        };
+        let Some(cache) = jobs.only_cache()? else { return Ok(()) };
         let host = cluster.folder().join("host/repository");
         std::fs::create_dir_all(&host)?;
         std::fs::write(host.join("left-by-the-host"), "")?;
         let links = format!(
             "cd; rm -r .cache; mkdir go; ln -s {0}/.cache .cache; ln -s {0}/work .npm; ln -s {1}/.. .m2; ln -s {0} go/pkg",
-            cache?.path().display(),
+            cache.display(),
             host.display()
         );
         jobs.terminal.ok(&jobs.words(OTHER_TEAM, &links, "links")).await?;
@@ -132,8 +136,7 @@ fn an_agent_that_is_killed_at_any_rename_gives_others_nothing() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.leave(OWNER).await?;
-        if jobs.finds(OWNER).await? == 0 {
-            ensure!(std::env::var_os("CI").is_none(), "nothing was kept");
+        if jobs.only_cache()?.is_none() {
             return Ok(());
         }
         for place in ["after_taken", "after_part_taken", "after_part_kept", "before_kept"] {
@@ -177,6 +180,28 @@ fn the_account_says_which_team_a_job_has() {
         ensure!(kept == 4 || std::env::var_os("CI").is_none(), "{kept} files were kept");
         ensure!(jobs.finds(&with(&eve, OWNER)).await? + jobs.finds(&with(&eve, OTHER_TEAM)).await? == 0);
         ensure!(jobs.finds(&with(&bob, OWNER)).await? == kept);
+        Ok(())
+    });
+}
+
+#[test]
+fn after_a_restart_of_the_host_only_what_had_reached_the_disk_counts() {
+    tried(shape(), async |cluster| {
+        let jobs = Jobs::of(cluster)?;
+        jobs.leave(OWNER).await?;
+        let Some(cache) = jobs.only_cache()? else { return Ok(()) };
+        let read = |name: &str| -> Result<Value> { Ok(serde_json::from_slice(&std::fs::read(cache.join(name))?)?) };
+        for (had_reached_it, expected) in [(true, 4), (false, 0)] {
+            let mut record = read("record.json")?;
+            let is_synced = async || Ok((read("measured.json")?["epoch"] == record["epoch"]).then_some(()));
+            until("the cache to be on the disk", limits::WAIT, is_synced).await?;
+            if !had_reached_it {
+                std::fs::remove_file(cache.join("measured.json"))?;
+            }
+            record["boot_id"] = "an earlier one".into();
+            std::fs::write(cache.join("record.json"), record.to_string())?;
+            ensure!(jobs.finds(OWNER).await? == expected, "had reached the disk: {had_reached_it}");
+        }
         Ok(())
     });
 }

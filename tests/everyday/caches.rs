@@ -10,25 +10,25 @@ use crate::machine::Machine;
 fn the_next_job_of_a_project_finds_its_caches() -> Result<()> {
     Machine::with_dev(&["--workers", "3"])?.shows(&[
         (
-            "two projects in turn, line after line of a script",
-            "cp -r . ../blog
+            "two projects in turn, each on a worker of its own",
+            "cp -r . ../blog; remuda run . --wait-clean --pool default/w-1 -- true; remuda run ../blog --wait-clean --pool default/w-2 -- true
             for turn in 1 2 3 4 5 6; do for project in . ../blog; do
-                remuda run $project -- sh -c 'mkdir -p ~/.cache/tool; echo >> ~/.cache/tool/runs; wc -l < ~/.cache/tool/runs'
+                remuda run $project --wait-clean -- sh -c 'mkdir -p ~/.cache/tool; echo >> ~/.cache/tool/runs; wc -l < ~/.cache/tool/runs'
             done; done | paste -sd ' '",
             "1 1 2 2 3 3 4 4 5 5 6 6\n",
         ),
         (
             "caches stay, and credentials go",
-            "remuda run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
+            "remuda run . --wait-clean -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
                 touch .cargo/registry/a .cargo/credentials.toml .m2/repository/b .m2/settings.xml .npm/c .npmrc .ssh/id .netrc'
-            remuda run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path \"./.cache/remuda/*\" | sort'",
+            remuda run . --wait-clean -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path \"./.cache/remuda/*\" | sort'",
             "./.cargo/mine\n./.cargo/registry/a\n./.m2/mine\n./.m2/repository/b\n./.npm/c\n",
         ),
         (
             "another clone of the repository, as each job of a CI system makes one",
             "echo built > .gitignore; cp -r . ../clone
-            git remote add origin git@git.example:web/shop.git; remuda run . -- touch built
-            cd ../clone; git remote add origin https://job:secret@git.example/web/shop; remuda run . -- ls",
+            git remote add origin git@git.example:web/shop.git; remuda run . --wait-clean -- touch built
+            cd ../clone; git remote add origin https://job:secret@git.example/web/shop; remuda run . --wait-clean -- ls",
             "README\nbuilt\n",
         ),
         (
@@ -39,8 +39,15 @@ fn the_next_job_of_a_project_finds_its_caches() -> Result<()> {
         ),
         (
             "--no-cache replaces them",
-            "echo '*.o' > .gitignore; remuda run . -- touch a.o; remuda run . --no-cache -- sh -c 'ls; touch b.o'; remuda run . -- ls",
+            "echo '*.o' > .gitignore; remuda run . --wait-clean -- touch a.o; remuda run . --wait-clean --no-cache -- sh -c 'ls; touch b.o'; remuda run . --wait-clean -- ls",
             "README\nREADME\nb.o\n",
+        ),
+        (
+            "the next line of a script finds the worker clean, unless that takes over a second",
+            "remuda pool update default --set 'cleaning.hooks.post_clean.command=[\"sleep\", \"0.4\"]' > /dev/null
+            began=${EPOCHREALTIME/./}; remuda run . -- true; took=$((${EPOCHREALTIME/./} - began))
+            [ $took -ge 1000000 ] || remuda worker list | grep Cleaning; echo done",
+            "done\n",
         ),
     ])
 }

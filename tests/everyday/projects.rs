@@ -7,7 +7,7 @@ use crate::machine::Machine;
 
 #[test]
 fn the_worker_gets_what_git_sees() -> Result<()> {
-    Machine::with_dev(&[])?.shows(&[
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "ignored, and added by force (nektos/act#1158)",
             "echo build/ > .gitignore; mkdir -p build/d; touch build/d/keep build/junk; git add -f build/d/keep; commit
@@ -67,7 +67,7 @@ fn the_worker_gets_what_git_sees() -> Result<()> {
 
 #[test]
 fn a_second_run_finds_the_project_as_it_is_here() -> Result<()> {
-    Machine::with_dev(&[])?.shows(&[
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "deleted and renamed (skypilot-org/skypilot#8096)",
             "echo out/ > .gitignore; touch old gone; commit; remuda run . -- sh -c 'mkdir out; touch out/cache stray'
@@ -139,7 +139,7 @@ fn make_and_cargo_build_what_has_changed_whatever_the_clocks_say() -> Result<()>
         ("strongest", make, "a.o\nb.o\n.\n.\nb.o\n.\na.o\n.\na.o\n.\n"),
         ("namespaces", cargo, "a\nb\n.\n.\nb\n.\n.\n"),
     ] {
-        let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &[])?;
+        let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &["--workers", "1"])?;
         for skew in ["+3600", "-3600"] {
             let lines = format!("skew={skew} library='{}' tools='{tools}'{SKEWED}{lines}", library.display());
             machine.shows(&[(skew, &lines, expected)])?;

@@ -7,7 +7,7 @@ use crate::machine::Machine;
 
 #[test]
 fn results_come_back_to_their_paths() -> Result<()> {
-    Machine::with_dev(&[])?.shows(&[
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "the executable bit, there and back (codalab/codalab-worksheets#2099)",
             "printf '#!/bin/sh\\necho ok\\n' > s; remuda run . -- true; chmod +x s

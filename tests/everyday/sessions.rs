@@ -16,7 +16,7 @@ fn from_a_project_to_a_result() -> Result<()> {
             {how} 'remuda run . --fetch report.xml -- make test'; cat report.xml"
         )
     };
-    Machine::with_dev(&[])?.shows(&[
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "at a terminal",
             &session("typed"),
