@@ -48,6 +48,7 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
 }
 
 async fn one(client: &Client, wanted: DesiredPool, dry_run: bool, format: Format) -> Result<PoolChange, Failure> {
+    crate::pools::check_known(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {

@@ -7,7 +7,7 @@
 use prost_types::Timestamp;
 use remuda_client::Client;
 use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{ListWaitersRequest, ListWorkersRequest, Waiter, Worker};
+use remuda_wire::v1::{ListWaitersRequest, ListWaitersResponse, ListWorkersRequest, Waiter, Worker};
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
@@ -61,7 +61,14 @@ async fn list(client: &Client, args: &JobsArgs) -> Result<Vec<Job>, Failure> {
     let pool = args.pool.as_deref().map(names::pool).unwrap_or_default();
     let is_meant = |name: &str| args.job.as_ref().is_none_or(|meant| meant == name);
     // In this order, a job that gets its worker between the two is not missed.
-    let queue = client.list(ListWaitersRequest { pool: pool.clone(), page_size: 1000, ..Default::default() }).await?;
+    let queue =
+        match client.list(ListWaitersRequest { pool: pool.clone(), page_size: 1000, ..Default::default() }).await {
+            Err(error) if error.is(remuda_wire::reasons::UNKNOWN_METHOD.name) => {
+                crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
+                ListWaitersResponse::default()
+            }
+            queue => queue?,
+        };
     let states = vec![State::Busy.into()];
     let busy = client.list(ListWorkersRequest { parent: pool, states, page_size: 1000, ..Default::default() }).await?;
     let mut jobs = Vec::new();

@@ -3,8 +3,10 @@
 //! Never here: reading files of pools, see `apply.rs`.
 
 use prost_types::FieldMask;
+use remuda_client::{Client, Error, Outcome};
 use remuda_daemon::escape;
-use remuda_wire::v1;
+use remuda_wire::{reasons, v1};
+use tonic::Code;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
 use crate::cells::short;
@@ -12,12 +14,16 @@ use crate::failure::Failure;
 use crate::workers::actor;
 use crate::{apply, names, output, spec, tables};
 
+/// The feature level that has brought caches.
+const CACHES_LEVEL: u32 = 3;
+
 pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     let format = context.output;
     match command {
         PoolCommand::Apply(args) => apply::apply(context, args).await,
         PoolCommand::Create(args) => {
-            let (spec, _) = settings(&args)?;
+            let ((spec, _), client) = (settings(&args)?, context.client()?);
+            check_known(&client, &spec).await?;
             let pool_id = names::pool(&args.pool).trim_start_matches("pools/").to_owned();
             let request = v1::CreatePoolRequest {
                 pool_id,
@@ -26,7 +32,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
                 validate_only: args.dry_run,
                 actor: actor(),
             };
-            let made = context.client()?.write(request).await?;
+            let made = client.write(request).await?;
             let sentence = match args.dry_run {
                 true => file(made.pool.as_ref(), false),
                 false => format!("{} is there. It needs an agent: remuda agent --help", short(&args.pool)),
@@ -88,6 +94,7 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
         return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
     }
     let (client, name, validate_only) = (context.client()?, names::pool(&args.write.pool), args.write.dry_run);
+    check_known(&client, &spec).await?;
     let mut before = None;
     if output::is_short(context.output) {
         before =
@@ -104,6 +111,22 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let lines: Vec<String> = changes.iter().map(|change| format!("{pool}: {change}{dry}")).collect();
     let sentence = if lines.is_empty() { format!("{pool} has these settings already.") } else { lines.join("\n") };
     output::answer(context.output, &answer, &sentence)
+}
+
+/// Refuses caches for a cluster that does not have them. A replica of an earlier release would pass over the setting in silence.
+pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+    if spec.cache_bytes == 0 {
+        return Ok(());
+    }
+    match client.ask(v1::GetClusterStatusRequest {}).await {
+        Ok(status) if status.feature_level < CACHES_LEVEL => {
+            let why =
+                format!("cache_bytes needs feature level {CACHES_LEVEL}, and the cluster has {}", status.feature_level);
+            Err(Error::own(reasons::UPGRADE_UNFINISHED.name, Code::FailedPrecondition, Outcome::Absent, why).into())
+        }
+        // Whatever keeps it from answering, the write will tell.
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// A pool as a file for `pool apply`, with how it stands in comments.

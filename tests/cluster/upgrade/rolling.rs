@@ -233,3 +233,25 @@ fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
         cluster.accepted(&answer.return_name).await.map(drop)
     });
 }
+
+#[test]
+fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
+    from_each(async |cluster, _| {
+        let terminal = Terminal::of(cluster)?;
+        let (project, file) = (cluster.folder().join("shop"), cluster.folder().join("pools.toml"));
+        std::fs::create_dir(&project)?;
+        std::fs::write(&file, "[[pool]]\nname = \"ci\"\ncache_bytes = \"1GiB\"\n")?;
+        terminal.fails(125, "AGENT_TOO_OLD", &["run", &project.display().to_string(), "--", "true"]).await?;
+        for words in [
+            &["pool", "create", "ci", "--set", "cache_bytes=1GiB"][..],
+            &["pool", "update", "default", "--set", "cache_bytes=1GiB"],
+            &["pool", "apply", "-f", &file.display().to_string()],
+        ] {
+            terminal.fails(4, "UPGRADE_UNFINISHED", words).await?;
+        }
+        let holder = ["acquire", "--job", "held", "--wait", "20s"];
+        terminal.ok(&holder).await?;
+        ensure!(terminal.ok(&["jobs"]).await?.contains("held  running"));
+        terminal.ok(&["return"]).await.map(drop)
+    });
+}
