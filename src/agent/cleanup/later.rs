@@ -94,11 +94,15 @@ pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Resu
     };
     let deleted = delete(host, control, |walker| walker).and_then(|()| {
         wait_for_btrfs(&state, least, control)?;
-        if stays_short()? { caches::make_room(host, control, stays_short) } else { Ok(()) }
+        if stays_short()? {
+            caches::make_room(host, control, stays_short)?;
+            stays_short()?;
+        }
+        Ok(())
     });
     match deleted {
-        Ok(()) | Err(StepError::TimedOut) => Ok(stays_short().map(drop)?),
-        Err(error) => Err(error),
+        Err(StepError::TimedOut) => Ok(stays_short().map(drop)?),
+        deleted => deleted,
     }
 }
 
