@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use remuda_client::Patience;
+use remuda_client::{Client, Error, Outcome, Patience};
 use remuda_wire::reasons;
 use remuda_wire::v1::health_check::Result::Failed;
 use remuda_wire::v1::{
@@ -20,6 +20,22 @@ use crate::{members, output};
 const TRANSFER: Duration = Duration::from_secs(15);
 /// Three times what a replica takes at most for asking all others.
 const FINISH_UPGRADE: Duration = Duration::from_secs(20);
+
+/// The feature level that has brought caches and teams.
+pub(crate) const CACHES_LEVEL: u32 = 3;
+
+/// Refuses what needs a higher feature level than the cluster has. A replica of an earlier release would pass over a new field in silence.
+pub(crate) async fn check_level(client: &Client, what: &str, needed: u32) -> Result<(), Failure> {
+    match client.ask(GetClusterStatusRequest {}).await {
+        Ok(status) if status.feature_level < needed => {
+            let why = format!("{what} needs feature level {needed}, and the cluster has {}", status.feature_level);
+            Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
+                .into())
+        }
+        // Whatever keeps it from answering, the write will tell.
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
 
 pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     let client = context.client()?;

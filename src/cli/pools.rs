@@ -3,19 +3,16 @@
 //! Never here: reading files of pools, see `apply.rs`.
 
 use prost_types::FieldMask;
-use remuda_client::{Client, Error, Outcome};
+use remuda_client::Client;
 use remuda_daemon::escape;
-use remuda_wire::{reasons, v1};
-use tonic::Code;
+use remuda_wire::v1;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
 use crate::cells::short;
+use crate::cluster::{self, CACHES_LEVEL};
 use crate::failure::Failure;
 use crate::workers::actor;
 use crate::{apply, names, output, spec, tables};
-
-/// The feature level that has brought caches.
-const CACHES_LEVEL: u32 = 3;
 
 pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     let format = context.output;
@@ -113,20 +110,9 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     output::answer(context.output, &answer, &sentence)
 }
 
-/// Refuses caches for a cluster that does not have them. A replica of an earlier release would pass over the setting in silence.
+/// Refuses settings that the cluster does not have.
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
-    if spec.cache_bytes == 0 {
-        return Ok(());
-    }
-    match client.ask(v1::GetClusterStatusRequest {}).await {
-        Ok(status) if status.feature_level < CACHES_LEVEL => {
-            let why =
-                format!("cache_bytes needs feature level {CACHES_LEVEL}, and the cluster has {}", status.feature_level);
-            Err(Error::own(reasons::UPGRADE_UNFINISHED.name, Code::FailedPrecondition, Outcome::Absent, why).into())
-        }
-        // Whatever keeps it from answering, the write will tell.
-        Ok(_) | Err(_) => Ok(()),
-    }
+    if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
 }
 
 /// A pool as a file for `pool apply`, with how it stands in comments.

@@ -246,6 +246,7 @@ fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
             &["pool", "create", "ci", "--set", "cache_bytes=1GiB"][..],
             &["pool", "update", "default", "--set", "cache_bytes=1GiB"],
             &["pool", "apply", "-f", &file.display().to_string()],
+            &["account", "create", "ann", "--role", "client", "--team", "web"],
         ] {
             terminal.fails(4, "UPGRADE_UNFINISHED", words).await?;
         }
