@@ -43,7 +43,7 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("remuda-jepsen", &["remuda-client", "remuda-tests", "remuda-wire"]),
 ];
 /// The folders and single files of the agent: each may import only from those before it.
-const AGENT_LAYERS: [&str; 15] = [
+const AGENT_LAYERS: [&str; 16] = [
     "config",
     "metrics",
     "os",
@@ -53,6 +53,7 @@ const AGENT_LAYERS: [&str; 15] = [
     "supervisor",
     "processes",
     "folders",
+    "roots",
     "residue",
     "health",
     "cleanup",

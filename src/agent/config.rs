@@ -44,6 +44,10 @@ pub mod limits {
     pub const JOB_PROCESSES_MIN: u64 = 64;
     /// And at most: Linux has no more.
     pub const JOB_PROCESSES_MAX: u64 = 1 << 22;
+    /// Memory of a job at least: with less the unit was left out.
+    pub const JOB_MEMORY_MIN: u64 = 16 << 20;
+    /// And at most: no host has more.
+    pub const JOB_MEMORY_MAX: u64 = 1 << 50;
     /// Further groups of a job.
     pub const GROUPS_MAX: usize = 64;
     /// Seconds that jobs may have to finish: as long as a lease may last by default.
@@ -78,6 +82,7 @@ const CONTAINMENT: Form = Form::Word(&["strongest", "own-uid", "namespaces", "of
 const ON_STOP: Form = Form::Word(&["leave", "finish"]);
 const FINISH: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
 const PROCESSES: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
+const MEMORY: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
 const GROUPS: Form = Form::List {
     between: &[',', ' '],
     check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(in_a_group)) {
@@ -173,6 +178,12 @@ const KEYS: &[Key] = &[
         PROCESSES,
         "Processes and threads that one worker's jobs may have together, where they have a user of their own. Unset: 256 \
          for each core, and at least 4096.",
+    ),
+    Key::optional(
+        "job_memory_bytes",
+        MEMORY,
+        "Bytes of memory that one worker's job may have, swap included. Above that the kernel kills its largest process, \
+         and no other job's. Unset: the host's.",
     ),
     Key::optional(
         "env",
@@ -341,6 +352,9 @@ pub struct AgentConfig {
     /// Processes and threads of one worker's jobs; none goes by the host's cores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_processes: Option<u64>,
+    /// Bytes of memory of one worker's job; none for the host's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_memory_bytes: Option<u64>,
     /// Standard input is the parent's pipe: at its end jobs are ended and the agent stops.
     pub exit_with_parent: bool,
     /// Jobs are ended when the agent stops; otherwise they go on and the next agent finds them.

@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{AgentConfig, CgroupMode, OnStop, WorkerConfig};
-use crate::host::Host;
 use crate::host::capability::Switches;
+use crate::host::{Host, Lease};
 use crate::metrics;
 use crate::metrics::Metrics;
 use crate::os::{code_pages, orphans};
@@ -192,6 +192,11 @@ impl Agent {
             () = self.until_ended(shutdown, orphaned, drain) => Ok(()),
         };
         self.end().await;
+        for roots in self.host.others("").unwrap_or_default() {
+            if let Err(error) = crate::roots::lease::discard_ahead(&roots) {
+                tracing::warn!(worker = roots.worker(), %error, "cannot end the root that was made ahead");
+            }
+        }
         // What a job still runs in is not empty, and stays.
         self.host.dissolve();
         tracing::info!("agent stopped");
@@ -236,7 +241,9 @@ impl Agent {
                     continue;
                 }
             };
-            for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)) {
+            // A root that was made ahead ends with its lease, or without one at the agent's end.
+            let is_lease = |lease: &Lease| crate::supervisor::is_prepared(lease).unwrap_or(true);
+            for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE));
                 ending.spawn(async move {
                     let observed = stop_lease(&lease, grace, &CancellationToken::new()).await;

@@ -5,6 +5,7 @@
 //!
 //! Never here: starting such a process.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -16,16 +17,19 @@ use remuda_daemon::log;
 use crate::os::cgroup::Cgroup;
 use crate::os::inherited::begin_anew;
 use crate::os::signals::catch_ignored;
-use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, sweep, trial};
+use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, root, sweep, trial};
 use crate::{sandbox, supervisor, transfer};
 
 /// What a program does when its first argument is [`HIDDEN`]; call it before anything else, above all before threads.
 pub fn supervisor_main() -> ExitCode {
-    do_task(&std::env::args_os().collect::<Vec<_>>())
+    do_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
+/// The variables of a command, where they are not those of this process.
+type Env<'a> = Option<&'a BTreeMap<String, String>>;
+
 /// Does what the last of these words says.
-fn do_task(words: &[OsString]) -> ExitCode {
+fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
     let last_words = |count| last_words(words, count);
     match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
         Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES)),
@@ -37,18 +41,28 @@ fn do_task(words: &[OsString]) -> ExitCode {
         Some(Ok(HelperTask::Try { spec })) => trial::tried(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::swept(uid),
         Some(Ok(HelperTask::Enter { group, words })) => enter(group, &last_words(words)),
-        Some(Ok(HelperTask::AtTerminal { words })) => begin_at_terminal(&last_words(words)),
+        Some(Ok(HelperTask::AtTerminal { words })) => at_terminal(|| become_command(&last_words(words), env)),
         Some(Ok(HelperTask::AsJob { words, copy })) => {
             let words: Vec<OsString> = last_words(words).iter().map(|word| transfer::to_word(word)).collect();
-            copy.map_or_else(|| become_command(&words), |task| transfer::run(task, &words))
+            copy.map_or_else(|| become_command(&words, env), |task| transfer::run(task, &words))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::take_place() {
-            Ok(words) => do_task(&words),
+            Ok(spec) => {
+                let (words, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
+                let work = || if spec.is_own { do_task(&words, env) } else { become_command(&words, env) };
+                if spec.terminal { at_terminal(work) } else { work() }
+            }
             Err(error) => {
                 log::say(&format!("in a job's place: {error}"));
                 ExitCode::from(NOT_EXECUTABLE)
             }
         },
+        Some(Ok(HelperTask::MakeRoot { folder, group })) => {
+            begin_anew();
+            root::make(&folder, &group)
+        }
+        Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
+        Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process(),
         Some(Err(_)) | None => {
             log::say(&format!("{HIDDEN} is for remuda's own use"));
             ExitCode::from(2)
@@ -62,14 +76,14 @@ fn last_words(words: &[OsString], count: usize) -> Vec<OsString> {
     words[task.saturating_sub(count)..task].to_vec()
 }
 
-/// Begins a session at the terminal, which only a leader of no process group can, and becomes the command.
-fn begin_at_terminal(command: &[OsString]) -> ExitCode {
+/// Begins a session at the terminal, which only a leader of no process group can, and goes on with `work`.
+fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
         log::say(&format!("no session at a terminal: {error}"));
         return ExitCode::from(NOT_EXECUTABLE);
     }
-    become_command(command)
+    work()
 }
 
 fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
@@ -87,15 +101,19 @@ fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
         log::say(&format!("signals stay ignored: {error}"));
     }
-    become_command(command)
+    become_command(command, None)
 }
 
-fn become_command(command: &[OsString]) -> ExitCode {
+fn become_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else {
         log::say("no command");
         return ExitCode::from(NOT_FOUND);
     };
-    let error = Command::new(program).args(arguments).exec();
+    let mut command = Command::new(program);
+    if let Some(env) = env {
+        command.env_clear().envs(env);
+    }
+    let error = command.args(arguments).exec();
     log::say(&format!("{}: {error}", program.display()));
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE })
 }

@@ -15,6 +15,7 @@ pub mod metrics;
 pub mod os;
 pub mod processes;
 pub mod residue;
+mod roots;
 pub mod sandbox;
 pub mod supervisor;
 pub mod transfer;

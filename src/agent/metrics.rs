@@ -175,6 +175,7 @@ fn kind_word(kind: v1::step::Kind) -> &'static str {
         v1::step::Kind::Sockets => "sockets",
         v1::step::Kind::Reset => "reset",
         v1::step::Kind::Baseline => "baseline",
+        v1::step::Kind::Root => "root",
         v1::step::Kind::Unspecified => "unknown",
     }
 }

@@ -41,6 +41,7 @@ mod project;
 mod receipt_table;
 mod recover;
 mod returns;
+mod roots;
 mod run;
 mod scratch;
 mod signals;

@@ -31,7 +31,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             };
             let made = client.write(request).await?;
             let sentence = match args.dry_run {
-                true => file(made.pool.as_ref(), false),
+                true => file(made.pool.as_ref(), false, Vec::new()),
                 false => format!("{} is there. It needs an agent: remuda agent --help", short(&args.pool)),
             };
             output::answer(format, &made, &sentence)
@@ -43,9 +43,11 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
         }
         PoolCommand::Get(args) => {
             let request = v1::GetPoolRequest { name: names::pool(&args.pool), read: None };
-            let answer = context.client()?.ask(request).await?;
+            let client = context.client()?;
+            let answer = client.ask(request).await?;
             if args.toml || output::is_short(format) {
-                return output::line(&file(answer.pool.as_ref(), args.all));
+                let hosts = crate::roots::of_hosts(&client, &answer.pool.clone().unwrap_or_default()).await;
+                return output::line(&file(answer.pool.as_ref(), args.all, hosts));
             }
             output::print(format, &answer)
         }
@@ -105,20 +107,33 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     let changes =
         before.as_ref().zip(after).map(|(before, after)| spec::write::changes(before, after)).unwrap_or_default();
     let (pool, dry) = (short(&args.write.pool), if validate_only { " (dry run)" } else { "" });
-    let lines: Vec<String> = changes.iter().map(|change| format!("{pool}: {change}{dry}")).collect();
+    // What only follows from a root is no news.
+    let is_of_root = changes.iter().any(|change| change.starts_with("root."));
+    let follows = |change: &&String| {
+        is_of_root && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
+    };
+    let news = changes.iter().filter(|change| !follows(change));
+    let mut lines: Vec<String> = news.map(|change| format!("{pool}: {change}{dry}")).collect();
+    if is_of_root && !validate_only && after.is_some_and(|after| after.root.is_some()) {
+        lines.push(format!("Hosts make the new root; `remuda pool get {pool}` shows which have it."));
+    }
     let sentence = if lines.is_empty() { format!("{pool} has these settings already.") } else { lines.join("\n") };
     output::answer(context.output, &answer, &sentence)
 }
 
 /// Refuses settings that the cluster does not have.
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+    if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
+        cluster::check_level(client, "root", CACHES_LEVEL).await?;
+    }
     if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
 }
 
-/// A pool as a file for `pool apply`, with how it stands in comments.
-fn file(pool: Option<&v1::Pool>, all: bool) -> String {
+/// A pool as a file for `pool apply`, with how it and its `hosts` stand in comments.
+fn file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes = vec![format!("workers: {}; {} waiting", tables::counts(pool.workers.as_ref()), pool.waiting)];
+    notes.extend(hosts);
     notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
     notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
     let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();

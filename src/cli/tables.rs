@@ -102,8 +102,11 @@ fn ordered_by(maintenance: &v1::Maintenance) -> String {
     format!("{}{}", maintenance.actor, why(&maintenance.actor_reason))
 }
 
-fn worker(worker: Option<&v1::Worker>) -> String {
+/// A worker, whose next job gets this fresh root.
+pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
+    let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
+    let is_root = has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::shows_results();
     let maintenance = w.maintenance.as_ref();
     facts(vec![
         ("worker", w.name.clone()),
@@ -117,6 +120,8 @@ fn worker(worker: Option<&v1::Worker>) -> String {
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
         ("ordered by", maintenance.map(ordered_by).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
+        ("root", root),
+        ("jobs", if is_root { "are root of the host: packages, users and files stay" } else { "" }.to_owned()),
         ("recovering", w.recovering.join(" ")),
         ("probation", probation(w.probation)),
         ("falls", w.falls.join(" ")),
@@ -141,7 +146,7 @@ macro_rules! one_worker {
     ($($message:ident)+) => {$(
         impl Tabular for v1::$message {
             fn table(&self) -> String {
-                worker(self.worker.as_ref())
+                worker(self.worker.as_ref(), String::new())
             }
         }
     )+};

@@ -8,7 +8,7 @@ use remuda_wire::v1::{self, worker::State};
 use crate::args::{Context, MaintenanceArgs, RetireArgs, StateWord, WorkerCommand, WorkerListArgs};
 use crate::failure::Failure;
 use crate::orders::{Order, drain, order};
-use crate::{names, output};
+use crate::{names, output, roots, tables};
 
 pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
     let (client, format) = (context.client()?, context.output);
@@ -17,7 +17,16 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
         WorkerCommand::Get(args) => {
             let worker = names::worker(&client, &args.worker).await?;
             let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
-            output::print(format, &client.ask(request).await?)
+            let answer = client.ask(request).await?;
+            let root = match &answer.worker {
+                Some(worker) if format == output::Format::Table => roots::of_worker(&client, worker).await,
+                _ => String::new(),
+            };
+            if root.is_empty() {
+                output::print(format, &answer)
+            } else {
+                output::line(&tables::worker(answer.worker.as_ref(), root))
+            }
         }
         WorkerCommand::History(args) => {
             let worker = names::worker(&client, &args.worker).await?;

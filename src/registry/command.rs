@@ -267,14 +267,23 @@ pub enum Command {
         /// Its team.
         team: Arc<str>,
     },
+    /// Clean and check a free worker again, since its host has another fresh root than its receipt says. From
+    /// [`ROOTS_LEVEL`](crate::limits::ROOTS_LEVEL) on.
+    RecheckWorker {
+        /// The worker.
+        worker: WorkerId,
+        /// Its token when that was seen.
+        token: Token,
+    },
 }
 
 impl Command {
     /// The feature level from which on it may be in the log: replicas of an earlier release cannot read it.
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.placement.feature_level(),
+            Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
+            Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

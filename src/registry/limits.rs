@@ -109,6 +109,10 @@ pub const LEASE_ORDERS_LEVEL: u32 = 2;
 pub const ACCOUNTS_LEVEL: u32 = 2;
 /// From this feature level on pools have caches and choose warm workers, and the jobs of accounts have a team.
 pub const CACHES_LEVEL: u32 = 3;
+/// From this feature level on pools have fresh roots.
+pub const ROOTS_LEVEL: u32 = 3;
+/// Workers of a pool that are checked again in the entry that changes its fresh root. Others get it with their next job.
+pub const ROOT_RECHECKS_MAX: usize = 10_000;
 /// Caches that a worker remembers: more than most disks hold.
 pub const WARM_CACHES_MAX: usize = 4;
 /// Free workers with its cache that an acquire tries its selector on.

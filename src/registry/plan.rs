@@ -81,6 +81,9 @@ pub enum StepKind {
     Sockets,
     /// In place of wiping, have the worker's surroundings made anew.
     Reset,
+    /// See that the host can make the pool's fresh root, whose settings are the parameters. From
+    /// [`ROOTS_LEVEL`](limits::ROOTS_LEVEL) on.
+    Root,
 }
 
 /// What must be observed after a step.
@@ -104,6 +107,8 @@ pub enum PostCondition {
     NoListeners,
     /// The webhook answered with 2xx.
     Accepted,
+    /// A fresh root was made as a trial.
+    RootMade,
 }
 
 /// A health probe with the fields that Kubernetes gives its probes.
@@ -287,6 +292,11 @@ impl CleaningPlan {
         Self { steps, probes: Vec::new(), folders: Vec::new(), check_timeout: self.check_timeout }
     }
 
+    /// The settings of the pool's fresh root, if it has one.
+    pub fn root(&self) -> Option<&BTreeMap<String, String>> {
+        self.steps.iter().find(|step| step.kind == StepKind::Root).map(|step| &step.parameters)
+    }
+
     /// The longest that all steps may take with their retries.
     pub fn budget(&self) -> Millis {
         let tries = |step: &PlanStep| step.timeout.0.saturating_mul(u64::from(step.retries) + 1);
@@ -341,6 +351,7 @@ impl fmt::Display for StepKind {
             | Self::Baseline
             | Self::Ipc
             | Self::Sockets
+            | Self::Root
             | Self::Reset => fmt::Debug::fmt(self, f),
         }
     }

@@ -186,6 +186,11 @@ impl Default for PoolSpec {
 }
 
 impl PoolSpec {
+    /// The feature level from which on it may be in the log.
+    pub fn feature_level(&self) -> u32 {
+        self.placement.feature_level().max(if self.plan.root().is_some() { limits::ROOTS_LEVEL } else { 0 })
+    }
+
     /// Everything that is wrong with the spec, in the order of its fields; empty for a good one.
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = Violations::default();

@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let public = [
         "remuda/v1/header.proto",
         "remuda/v1/plan.proto",
+        "remuda/v1/root.proto",
         "remuda/v1/pool.proto",
         "remuda/v1/fault.proto",
         "remuda/v1/worker.proto",

@@ -147,6 +147,7 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
         disk_free_bytes: 7,
         disk_free_permille: 8,
         inodes_free_permille: 9,
+        root: None,
     };
     ensure!(plan == expected, "{plan:?}\nis not {expected:?}");
 

@@ -23,6 +23,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -47,19 +48,29 @@ mod limits {
 /// What the agent itself puts into a worker's folder.
 const KNOWN: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
 
-/// Removes the lease folders up to `run`, and what else is in the worker's folder. `whole`: large trees are not left for later, as
-/// long as there is time.
+/// How long a return waits for the deletion of what is out of every job's reach, unless the disk is low.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// As long as there is time: the disk is about to be measured.
+    ForAll,
+    /// As long as most jobs' files take.
+    Briefly,
+    /// Not at all: a fresh root has some dozens of files of its own, and mostly a package's thousands.
+    ForNone,
+}
+
+/// Removes the lease folders up to `run`, and what else is in the worker's folder.
 pub(crate) fn remove_leases(
     roots: &Roots,
     run: u64,
-    (control, whole): (&Control, bool),
+    (control, wait): (&Control, Wait),
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
     for (folder, was) in baseline::noted_tops(roots, &[])? {
         attributes::restore(&folder, &was, openat2, &mut tally.evidence).map_err(|error| named(&folder, error))?;
     }
-    let mut removal = Removal::begin(roots, run, (control, whole))?;
+    let mut removal = Removal::begin(roots, run, (control, wait))?;
     let strangers = |name: &CStr| !KNOWN.contains(&name.to_bytes());
     removal.set_aside_of(None, &strangers, tally)?;
     removal.set_aside_part("leases", tally)?;
@@ -73,10 +84,10 @@ pub(crate) fn remove_temporaries(
     run: u64,
     folders: &[PathBuf],
     given: &Stacks,
-    (control, whole): (&Control, bool),
+    (control, wait): (&Control, Wait),
     tally: &mut Tally,
 ) -> Result<(), StepError> {
-    let mut removal = Removal::begin(roots, run, (control, whole))?;
+    let mut removal = Removal::begin(roots, run, (control, wait))?;
     removal.set_aside_part("tmp", tally)?;
     removal.finish(Some("tmp"), &|_| false, tally)?;
     let noted = baseline::noted_tops(roots, folders)?;
@@ -149,18 +160,18 @@ struct Removal<'a> {
     aside: OwnedFd,
     run: u64,
     control: &'a Control,
-    whole: bool,
+    wait: Wait,
     openat2: bool,
     moved: u32,
 }
 
 impl<'a> Removal<'a> {
-    fn begin(roots: &'a Roots, run: u64, (control, whole): (&'a Control, bool)) -> Result<Self, StepError> {
+    fn begin(roots: &'a Roots, run: u64, (control, wait): (&'a Control, Wait)) -> Result<Self, StepError> {
         let openat2 = roots.host().capabilities().openat2;
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's folder is gone");
         let worker = open::open_folder(&roots.folder(), openat2)?.ok_or_else(missing)?;
         let aside = part(worker.as_fd(), "aside", control, openat2)?;
-        Ok(Self { roots, worker, aside, run, control, whole, openat2, moved: 0 })
+        Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
     }
 
     /// Moves what is due in `leases` or `tmp` aside.
@@ -224,8 +235,11 @@ impl<'a> Removal<'a> {
         let found = names(top.as_fd())?;
         aside::close(host, &self.roots.aside(), top.as_fd(), &found)?;
         let may_wait = found.iter().all(|name| aside::is_closed(host, top.as_fd(), name));
-        let brief = may_wait && !self.whole && !is_low(&top);
-        let time = if brief { limits::AT_ONCE.min(self.control.left()) } else { self.control.left() };
+        let time = match if may_wait && !is_low(&top) { self.wait } else { Wait::ForAll } {
+            Wait::ForAll => self.control.left(),
+            Wait::Briefly => limits::AT_ONCE.min(self.control.left()),
+            Wait::ForNone => Duration::ZERO,
+        };
         let control = Control::new(time, self.control.token());
         let mut walker = Walker::new(&control, self.openat2);
         let walked = walker.empty(top);

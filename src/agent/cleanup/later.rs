@@ -23,6 +23,7 @@ use crate::folders::aside;
 use crate::host::Host;
 use crate::os::open;
 use crate::processes::{Control, StepError};
+use crate::roots;
 
 /// How long btrfs may take to count what was deleted as free.
 const FREEING: Duration = Duration::from_secs(2);
@@ -31,7 +32,12 @@ const FREEING: Duration = Duration::from_secs(2);
 pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
-        let deleted = tokio::task::spawn_blocking(move || delete(&host, &control, Walker::resting)).await;
+        let deleted = tokio::task::spawn_blocking(move || {
+            delete(&host, &control, Walker::resting)?;
+            // Only now has the last root let go of its template.
+            if roots::discard_unused(&host)? { delete(&host, &control, Walker::resting) } else { Ok(()) }
+        });
+        let deleted = deleted.await;
         match deleted {
             Ok(Ok(()) | Err(StepError::Cancelled)) => {}
             Ok(Err(error)) => tracing::warn!(%error, "cannot delete what ended jobs have left: that is tried again"),

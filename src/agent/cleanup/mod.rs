@@ -6,7 +6,7 @@
 //! would do harm and prove nothing. A run may be broken off at any point and done again from the beginning.
 //!
 //! ```text
-//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> baseline ──> probes ──> the last look ──> receipt
+//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> root ──> baseline ──> probes ──> the last look ──> receipt
 //!                                └─ reset in their place          hooks where the plan has them       measures ──┘
 //! ```
 //!
@@ -31,6 +31,7 @@ use crate::host::reach;
 use crate::host::reach::Reach;
 use crate::processes::{Control, EVIDENCE_BYTES, StepError, Target, cut, duration_or, to_wire};
 use crate::residue::{SnapshotScope, baseline, reported};
+use crate::roots::Templates;
 use crate::{failpoint, folders, health, mutant};
 
 pub(crate) mod caches;
@@ -86,11 +87,23 @@ pub async fn run(
     target: &Target,
     cancel: CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
-    let cancel = cancel.child_token();
+    run_with(plan, target, None, cancel).await
+}
+
+/// The same on a host that has templates for step `root`.
+pub(crate) async fn run_with(
+    plan: &CleaningPlan,
+    target: &Target,
+    templates: Option<&Arc<Templates>>,
+    cancel: CancellationToken,
+) -> Result<CleaningReceipt, CleaningError> {
+    let (cancel, templates) = (cancel.child_token(), templates.cloned());
     let _cancel_if_dropped = cancel.clone().drop_guard();
     let (plan, target, runtime) = (plan.clone(), target.clone(), Handle::current());
     // Most steps are over within a millisecond. To wake another thread for each, and this one after it, takes as long.
-    let running = tokio::task::spawn_blocking(move || runtime.block_on(run_here(&plan, &target, &cancel)));
+    let running = tokio::task::spawn_blocking(move || {
+        runtime.block_on(run_here((&plan, templates.as_deref()), &target, &cancel))
+    });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         // The runtime ends, and it has not begun.
@@ -100,7 +113,7 @@ pub async fn run(
 
 /// The same, on a thread that may block.
 async fn run_here(
-    plan: &CleaningPlan,
+    (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     cancel: &CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
@@ -123,7 +136,7 @@ async fn run_here(
         }
     }
     let deadline = begun + duration_or(plan.timeout.as_ref(), limits::RUN);
-    let (mut steps, mut shared) = carry_out(plan, target, deadline, cancel).await?;
+    let (mut steps, mut shared) = carry_out((plan, templates), target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
         make_room(plan, target, deadline, cancel).await;
@@ -174,7 +187,7 @@ async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, canc
 /// Carries the plan's steps out, stage by stage. Beside the results: whether other workers of this agent may have left
 /// something that was found.
 async fn carry_out(
-    plan: &CleaningPlan,
+    (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     deadline: Instant,
     cancel: &CancellationToken,
@@ -190,7 +203,7 @@ async fn carry_out(
             for place in lane {
                 let planned = &plan.steps[place];
                 let step = match failed {
-                    None => step::carry_out((planned, beside), plan, target, deadline, cancel).await,
+                    None => step::carry_out((planned, beside), (plan, templates), target, deadline, cancel).await,
                     Some(failed) => step::FinishedStep { result: skipped(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {

@@ -31,9 +31,14 @@ fn lane(kind: Kind) -> Option<usize> {
         Kind::Files | Kind::Temp => Some(0),
         Kind::Ipc => Some(1),
         Kind::Sockets => Some(2),
-        Kind::Stop | Kind::Strays | Kind::Mounts | Kind::Hook | Kind::Reset | Kind::Baseline | Kind::Unspecified => {
-            None
-        }
+        Kind::Stop
+        | Kind::Strays
+        | Kind::Mounts
+        | Kind::Hook
+        | Kind::Reset
+        | Kind::Root
+        | Kind::Baseline
+        | Kind::Unspecified => None,
     }
 }
 

@@ -20,7 +20,8 @@ use super::{caches, files, ipc, limits, marker, owned, reset, sockets, unmount};
 use crate::host::reach::Reach;
 use crate::os::mounts::Stacks;
 use crate::processes::{Control, Scope, StepError, Tally, Target};
-use crate::residue::{SnapshotScope, baseline};
+use crate::residue::{SnapshotScope, baseline, installed};
+use crate::roots::Templates;
 use crate::{failpoint, folders, mutant, processes};
 
 /// Between two tries of a step.
@@ -36,8 +37,8 @@ struct BlockingStep {
     folders: Vec<String>,
     /// What of the host is looked at.
     wanted: SnapshotScope,
-    /// Files are to be deleted before the disk is looked at.
-    whole: bool,
+    /// How long files are deleted before the run goes on.
+    wait: files::Wait,
     /// What the worker keeps of its jobs' caches.
     cache_bytes: u64,
     control: Control,
@@ -53,7 +54,7 @@ pub(super) struct FinishedStep {
 /// Carries one step out. `beside`: others are carried out at the same time.
 pub(super) async fn carry_out(
     (step, beside): (&Step, bool),
-    plan: &CleaningPlan,
+    (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     deadline: Instant,
     cancel: &CancellationToken,
@@ -67,7 +68,7 @@ pub(super) async fn carry_out(
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
-        let (ended, tally) = attempt((step, beside), plan, target, &control).await;
+        let (ended, tally) = attempt((step, beside), (plan, templates), target, &control).await;
         sum.evidence.merge(tally.evidence);
         sum.removed += tally.removed;
         sum.left = tally.left;
@@ -118,7 +119,7 @@ pub(super) async fn carry_out(
 
 async fn attempt(
     (step, beside): (&Step, bool),
-    plan: &CleaningPlan,
+    (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     control: &Control,
 ) -> (Result<(), StepError>, Tally) {
@@ -140,7 +141,15 @@ async fn attempt(
             tally.evidence.merge(rest.evidence);
             (wiped, Tally { removed: tally.removed + rest.removed, left: rest.left, ..tally })
         }
-        Ok(Kind::Unspecified) | Err(_) => {
+        Ok(Kind::Root) if let Some(templates) = templates => {
+            let mut tally = Tally::default();
+            let checked = templates.check(&target.roots, control).await.map(|words| {
+                tally.left = words.is_err().into();
+                tally.evidence.say(words.unwrap_or_else(|why| why));
+            });
+            (checked, tally)
+        }
+        Ok(Kind::Unspecified | Kind::Root) | Err(_) => {
             let mut tally = Tally::default();
             tally.evidence.note("unknown-kind", step.kind.to_string());
             tally.left = 1;
@@ -154,14 +163,19 @@ impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &Control) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::STEP);
         let (folders, wanted) = (plan.folders.clone(), SnapshotScope::by(plan));
-        let (wanted, whole) = (wanted.of_kind(kind), wanted.bounds_growth());
+        let wait = match () {
+            () if wanted.bounds_growth() => files::Wait::ForAll,
+            () if plan.root.is_some() => files::Wait::ForNone,
+            () => files::Wait::Briefly,
+        };
+        let wanted = wanted.of_kind(kind);
         Self {
             target: target.clone(),
             kind,
             grace,
             folders,
             wanted,
-            whole,
+            wait,
             cache_bytes: plan.cache_bytes,
             control: control.clone(),
         }
@@ -216,7 +230,7 @@ impl BlockingStep {
                 failpoint::hit("agent.clean.before_files");
                 let claim = marker::note_before_removal(roots, run);
                 caches::keep(roots, run, self.cache_bytes, tally);
-                files::remove_leases(roots, run, (&self.control, self.whole), tally)?;
+                files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 if let Some(claim) = claim {
                     // On a full disk there is room for it only now.
                     claim.keep(roots);
@@ -226,7 +240,7 @@ impl BlockingStep {
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
                 let given = baseline::given_mounts(roots, &folders)?;
-                files::remove_temporaries(roots, run, &folders, &given, (&self.control, self.whole), tally)?;
+                files::remove_temporaries(roots, run, &folders, &given, (&self.control, self.wait), tally)?;
                 owned::remove_owned(roots, &folders, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
@@ -253,14 +267,15 @@ impl BlockingStep {
             }
             Kind::Baseline => {
                 failpoint::hit("agent.clean.before_baseline");
+                installed::name_changes(roots, &mut tally.evidence)?;
                 self.count_differences(tally)?;
             }
             Kind::Reset => {
                 // The agent's own part; what the reset was for is its own to see to, and the last look's.
-                files::remove_leases(roots, run, (&self.control, self.whole), tally)?;
-                files::remove_temporaries(roots, run, &[], &Stacks::new(), (&self.control, self.whole), tally)?;
+                files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
+                files::remove_temporaries(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
             }
-            Kind::Hook | Kind::Unspecified => unreachable!("not blocking steps"),
+            Kind::Hook | Kind::Root | Kind::Unspecified => unreachable!("not blocking steps"),
         }
         Ok(())
     }

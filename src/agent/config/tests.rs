@@ -175,6 +175,7 @@ fn the_schema_is_the_struct() {
         supervisor: Some("/bin/x".into()),
         uids_from: Some(1 << 20),
         job_processes: Some(1 << 10),
+        job_memory_bytes: Some(1 << 30),
         workers: vec![worker],
         ..AgentConfig::default()
     };

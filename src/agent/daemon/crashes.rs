@@ -356,6 +356,10 @@ async fn wherever_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
     let (of_caches, places): (Vec<_>, Vec<&'static str>) =
         failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
     assert_eq!(of_caches.len(), 4);
+    // Those of fresh roots take the real executables: `tests/everyday/root_faults.rs` has the ten.
+    let (of_roots, places): (Vec<_>, Vec<_>) =
+        places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
+    assert_eq!(of_roots.len(), 10);
     die(places.into_iter().map(|place| Death { place, hit: 1, plan })).await;
 }
 

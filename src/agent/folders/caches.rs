@@ -115,10 +115,15 @@ pub(crate) fn are_possible(roots: &Roots) -> bool {
 }
 
 /// Gives a lease the cache of this name, before its first command. `is_wanted`: else it begins with an empty one, which replaces that.
-/// To be repeated after any failure or crash.
-pub(crate) fn take(lease: &Lease, name: &str, (is_wanted, has_project): (bool, bool)) -> io::Result<()> {
+/// `uid`: the job's user. To be repeated after any failure or crash.
+pub(crate) fn take(
+    lease: &Lease,
+    name: &str,
+    uid: Option<u32>,
+    (is_wanted, has_project): (bool, bool),
+) -> io::Result<()> {
     let (roots, held, boot_id) = (lease.roots(), held(lease), process::boot_id()?);
-    let (kept, uid) = (place_of(roots, name), roots.uid());
+    let kept = place_of(roots, name);
     fs::create_dir_all(lease.home())?;
     if !held.try_exists()? {
         let is_whole = |record: &Record| record.boot_id == boot_id || measured(&kept).epoch == record.epoch;

@@ -8,6 +8,7 @@
 //! <state>/host.json                          the id, and the folder that the cgroups are in
 //! <state>/users.json                         the users of the workers' jobs (see `user_ids`)
 //! <state>/l/, <state>/t/                     short ways to the folders of jobs (see `short_paths`)
+//! <state>/templates/                         what fresh roots are made from (see `roots`)
 //! <state>/mounted.json                       mounts at the workers' folders that were there before their first job
 //! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<what is being removed>
 //!                                              executions/<id>/{...records}
@@ -31,8 +32,9 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::os::cgroup::Cgroup;
+use crate::os::memory_limit::MemoryLimit;
 use crate::os::mounts::Stacks;
-use crate::os::{cgroup, record};
+use crate::os::{cgroup, memory_limit, record};
 use crate::sandbox::{JobDefaults, Launcher};
 
 pub mod capability;
@@ -43,6 +45,7 @@ mod id_ranges;
 pub mod oom;
 mod oom_log;
 pub(crate) mod reach;
+mod root_ids;
 mod short_paths;
 mod user_ids;
 
@@ -79,6 +82,8 @@ pub struct Host {
     given: Mutex<Stacks>,
     /// The workers that this process serves, by full name.
     known: Mutex<BTreeSet<Arc<str>>>,
+    /// Where the workers' groups of cgroup v1 are, if that limits their memory.
+    memory_groups: Option<PathBuf>,
     /// How far the replicas are, as the agent's heartbeats tell.
     distance: Arc<Distance>,
 }
@@ -112,6 +117,14 @@ impl Host {
             cgroup::account_memory_below(&groups);
             record.groups = Some(groups);
         }
+        let is_limited = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
+        let mut memory_groups = None;
+        if switches.job_defaults().memory.is_some() && !is_limited.is_some_and(cgroup::limits_memory) {
+            let own = memory_limit::own_v1_group().filter(|_| detection.capabilities.root);
+            let lacks = "job_memory_bytes needs cgroups with the memory controller: systemd gives that from 254 on";
+            let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, lacks))?;
+            memory_groups = Some(own.join(format!("remuda-{}", record.instance)));
+        }
         // Not written without need: an agent must be able to start on a full disk, which its cleaning empties.
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
@@ -129,6 +142,7 @@ impl Host {
             anchor,
             given,
             known,
+            memory_groups,
             distance: Arc::default(),
         };
         host.give(&host.state.join("workers"))?;
@@ -155,6 +169,13 @@ impl Host {
         Ok(roots)
     }
 
+    /// The same for work of the agent's own that is like a worker's. It is not among [`Self::others`].
+    pub(crate) fn unlisted_roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
+        let roots = self.roots_of(worker.into())?;
+        roots.make()?;
+        Ok(roots)
+    }
+
     fn roots_of(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
         let uid = self.user_of(&worker)?;
         let name = folder_name(&worker).into();
@@ -171,6 +192,9 @@ impl Host {
 
     /// Removes the cgroups that are empty. For an agent that leaves; best effort.
     pub fn dissolve(&self) {
+        if let Some(groups) = &self.memory_groups {
+            let _ = Cgroup::at(groups.clone()).remove();
+        }
         let Some(groups) = &self.record.groups else { return };
         for name in cgroup::groups_in(groups).unwrap_or_default() {
             let group = Cgroup::at(groups.join(name));
@@ -229,6 +253,12 @@ impl Roots {
     /// The user of the worker's jobs, and of nothing else; none where they have the agent's.
     pub(crate) fn uid(&self) -> Option<u32> {
         self.uid
+    }
+
+    /// The memory that the worker's job may have; none for the host's.
+    pub(crate) fn memory_limit(&self) -> Option<MemoryLimit> {
+        let v1 = self.host.memory_groups.as_ref().map(|groups| groups.join(&*self.name));
+        self.host.job_defaults().memory.map(|bytes| MemoryLimit { bytes, v1 })
     }
 
     /// What hooks and probes are told of the worker: its name, the user of its jobs, its labels and its annotations.

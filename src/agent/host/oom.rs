@@ -167,8 +167,9 @@ pub(crate) fn pass_over(roots: &Roots) -> io::Result<()> {
 fn of_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
     let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_group());
     let group = group.unwrap_or_default();
+    let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::IDS);
     move |killed| match (own, killed.uid?) {
-        (Some(own), uid) => Some(uid == own),
+        (Some(own), uid) => Some(uid == own || in_roots.contains(&uid)),
         (None, uid) if uid != me => Some(false),
         (None, _) => Some(Path::new(killed.group.as_ref()?).starts_with(&group)),
     }

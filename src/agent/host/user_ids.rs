@@ -37,7 +37,7 @@ use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
 /// Where the agents of a host tell each other.
-const CLAIMS: &str = "/var/lib/remuda/uids";
+pub(super) const CLAIMS: &str = "/var/lib/remuda/uids";
 /// So long another agent may have the claims locked, which takes a moment unless that agent is stopped.
 const LOCKED: Duration = Duration::from_secs(10);
 
@@ -214,7 +214,7 @@ pub(super) fn recorded(state: &Path, instance: &str, worker: &str) -> io::Result
 
 /// The folder where the agents of a host tell each other, locked; in its place one of the agent's own where that cannot be
 /// written, as in a hardened unit or an image. Other agents do not see the claim then.
-fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
+pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, Unsupported};
     let claims = match lock_in(shared) {
         Ok(lock) => return Ok((shared.to_path_buf(), lock)),
@@ -233,11 +233,12 @@ fn lock_in(claims: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Other agents' ranges; claims of agents that are no more are removed.
-fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
+/// Other agents' ranges, and those of fresh roots; claims that hold no more are removed.
+pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
         let path = entry?.path();
+        found.extend(super::root_ids::claimed(&path));
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(first) = name.and_then(|name| name.parse::<u32>().ok()) else { continue };
         match record::read::<Claim>(&path) {

@@ -69,18 +69,34 @@ pub(crate) fn account_memory_in(group: &Path) {
     let _ = fs::write(group.join("cgroup.subtree_control"), "+memory");
 }
 
+/// The same for groups that are made in `groups`.
+pub(crate) fn account_memory_below(groups: &Path) {
+    hand_down_below(groups, "+memory");
+}
+
+/// Gives the groups in a lease's `group` a controller (`+name`), as far as the host has it.
+pub(crate) fn hand_down(group: &Path, controller: &str) {
+    group.parent().into_iter().for_each(|groups| hand_down_below(groups, controller));
+    let _ = fs::write(group.join("cgroup.subtree_control"), controller);
+}
+
 /// The same for groups that are made in `groups`, whose unit may have to begin with it. Only a unit whose processes are in a group
 /// within: in any other, systemd could not start them again.
-pub(crate) fn account_memory_below(groups: &Path) {
+fn hand_down_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_group()?;
         let around = own.parent().filter(|around| !around.as_os_str().is_empty())?;
         Some(base.ends_with(around))
     };
-    if let Some(base) = groups.parent().filter(|base| around(base) == Some(true)) {
-        account_memory_in(base);
+    for group in groups.parent().filter(|base| around(base) == Some(true)).into_iter().chain([groups]) {
+        let _ = fs::write(group.join("cgroup.subtree_control"), controller);
     }
-    account_memory_in(groups);
+}
+
+/// Whether groups that are made in `groups` can limit their memory.
+pub(crate) fn limits_memory(groups: &Path) -> bool {
+    kernel::text(groups.join("cgroup.subtree_control"))
+        .is_ok_and(|names| names.split_whitespace().any(|it| it == "memory"))
 }
 
 /// Whether groups in `base` can be killed by one write.

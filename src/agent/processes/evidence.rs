@@ -20,6 +20,8 @@ mod limits {
 /// Words with counts and examples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Evidence {
+    /// What stands before them, in plain words.
+    sentence: String,
     words: BTreeMap<String, Observation>,
 }
 
@@ -47,8 +49,16 @@ impl Evidence {
         }
     }
 
+    /// Says one thing in plain words, in place of what was said before.
+    pub(crate) fn say(&mut self, sentence: String) {
+        self.sentence = sentence;
+    }
+
     /// Adds what another saw.
     pub(crate) fn merge(&mut self, other: Evidence) {
+        if !other.sentence.is_empty() {
+            self.sentence = other.sentence;
+        }
         for (word, seen) in other.words {
             let mine = self.words.entry(word).or_default();
             mine.count += seen.count;
@@ -63,7 +73,8 @@ impl Evidence {
             [] => format!("{word}={}", seen.count),
             examples => format!("{word}={} [{}]", seen.count, examples.join(", ")),
         });
-        let text = words.collect::<Vec<_>>().join("; ");
+        let sentence = Some(self.sentence.clone()).filter(|sentence| !sentence.is_empty());
+        let text = sentence.into_iter().chain(words).collect::<Vec<_>>().join("; ");
         if text.len() <= EVIDENCE_BYTES {
             return text;
         }

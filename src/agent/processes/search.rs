@@ -35,6 +35,7 @@ use crate::os::cgroup::Cgroup;
 use crate::os::listing::Listing;
 use crate::os::process::{Id, Process};
 use crate::os::{listing, orphans, process};
+use crate::sandbox::root::ROOT;
 use crate::supervisor;
 use crate::supervisor::{SupervisorRecord, executions, finished};
 
@@ -229,14 +230,14 @@ impl<'a> Search<'a> {
 
     fn family(mut self) -> io::Result<ProcessScan> {
         self.look_at_supervisors();
-        self.look_at_groups()?;
+        self.look_at_groups(true)?;
         self.look_at_descent();
         Ok(self.found)
     }
 
     fn everyone(mut self, bystanders: bool) -> io::Result<ProcessScan> {
         self.look_at_supervisors();
-        self.look_at_groups()?;
+        self.look_at_groups(false)?;
         self.look_at_descent();
         self.look_at_orphans();
         let users = self.users();
@@ -257,7 +258,8 @@ impl<'a> Search<'a> {
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    fn look_at_groups(&mut self) -> io::Result<()> {
+    /// `spares_roots`: of a fresh root only the job counts, by descent. Its network and its daemons serve the job to the end.
+    fn look_at_groups(&mut self, spares_roots: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
             // Mostly the job is over, and one file says so of all groups below.
@@ -271,8 +273,11 @@ impl<'a> Search<'a> {
         let by_pid: HashMap<process::Pid, Process> =
             self.all.iter().map(|process| (process.id.pid, process.clone())).collect();
         for group in groups {
+            let is_spared = spares_roots && group.child(ROOT).exists();
             for pid in group.processes()? {
-                if let Some(process) = by_pid.get(&pid) {
+                if is_spared {
+                    self.all.extend(if by_pid.contains_key(&pid) { None } else { process::read(pid)? });
+                } else if let Some(process) = by_pid.get(&pid) {
                     self.add(process.clone(), "cgroup");
                 } else if let Some(process) = process::read(pid)? {
                     self.add(process, "cgroup");

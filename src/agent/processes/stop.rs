@@ -3,7 +3,7 @@
 //! First every lease of the scope is closed, so that nothing new begins. TERM (and CONT, for those that are stopped) goes
 //! to the job's processes, not to the supervisor, which is to record how the job ended; commands at a terminal get HUP before.
 //! What is left after the grace is killed, group by group where there are groups. The supervisor then ends by itself; if it
-//! does not, it is killed too.
+//! does not, it is killed too. What else is in a fresh root is killed with its group, once the job has ended.
 //!
 //! ```text
 //! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> groups removed ──> observed: none
@@ -17,6 +17,7 @@
 //! Never here: strays that left the group and the tree; see `strays`.
 
 use std::collections::HashSet;
+use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -27,8 +28,10 @@ use super::control::{Backoff, Control, StepError};
 use super::evidence::{Evidence, Tally};
 use super::search::{ProcessScan, Scope};
 use crate::host::Lease;
+use crate::os::cgroup::Cgroup;
 use crate::os::process;
 use crate::os::process::{Id, Process};
+use crate::sandbox::root::{Made, ROOT};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
 
@@ -50,6 +53,7 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
     let mut stopping =
         Termination { scope, control, ended, terminated: HashSet::new(), killed: HashSet::new(), met: HashSet::new() };
     stopping.forbid()?;
+    let _mounts = stopping.hold_roots()?;
     // Mostly the job is over when its lease is, and nobody is left to be asked.
     let mut found = stopping.look()?;
     if !found.proves_empty() {
@@ -72,13 +76,29 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
 ///
 /// Nothing is started for the lease afterwards. To break it off, cancel the token and await it.
 pub(crate) async fn stop_lease(lease: &Lease, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
-    let scope = Scope { roots: lease.roots().clone(), tokens: lease.epoch()..=lease.epoch() };
+    // With the root that was made ahead for it.
+    let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
+    let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
+    let scope = Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() };
     let control = Control::new(grace + limits::AFTER_GRACE, cancel);
     let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut Tally::default()));
     match stopped.await.map_err(io::Error::other)? {
         Ok(()) => Ok(true),
         Err(StepError::Io(error)) => Err(error),
         Err(StepError::Cancelled | StepError::TimedOut) => Ok(false),
+    }
+}
+
+/// Mount namespaces that are closed beside the return: to unmount takes as long as the job has touched files.
+struct HeldMounts(Vec<File>);
+
+impl Drop for HeldMounts {
+    fn drop(&mut self) {
+        let held = std::mem::take(&mut self.0);
+        if !held.is_empty() {
+            // Without a thread they are closed here.
+            let _ = std::thread::Builder::new().spawn(move || drop(held));
+        }
     }
 }
 
@@ -115,6 +135,24 @@ impl Termination<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Keeps the mounts of the leases' fresh roots beyond their processes. Those that are being made are killed: a supervisor
+    /// may wait for them.
+    fn hold_roots(&self) -> io::Result<HeldMounts> {
+        let mut held = HeldMounts(Vec::new());
+        for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
+            let maker = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
+            match maker.map(|maker| (maker, Made::read(&lease.folder().join(ROOT)))) {
+                Some((maker, None)) => maker.kill(true)?,
+                Some((_, Some(made))) => {
+                    held.0
+                        .extend(made.living().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
+                }
+                None => {}
+            }
+        }
+        Ok(held)
     }
 
     /// TERM and CONT, and patience. Gives the last look, as the following ones do.

@@ -213,6 +213,7 @@ pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()>
         let around = HostSnapshot::look(roots, &SnapshotScope::subjects(), Reach::of_jobs(roots))?;
         now.around.get_or_insert_default().renew(around);
         activity::note(roots)?;
+        super::installed::note(roots)?;
     }
     if before.as_ref() == Some(&now) {
         return Ok(());

@@ -15,6 +15,7 @@ mod disk;
 mod ended;
 mod file_list;
 mod guarded;
+pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
 pub(crate) mod reported;

@@ -13,7 +13,6 @@
 //!
 //! Never here: the work.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,6 +23,9 @@ use super::job_process::{JobPipes, ProcessSpec};
 use super::{channel, privileges, shared};
 use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
+
+/// The variables that the helper itself has: for copies, and by which cleaning knows it.
+const HEEDED: [&str; 3] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK"];
 
 /// A process of the helper that waits for its place.
 pub(super) struct WaitingHelper {
@@ -38,14 +40,18 @@ impl WaitingHelper {
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
         let (line, theirs) = channel::pair()?;
         let mut command = Launcher::again().command(&HelperTask::InPlace {})?;
-        command.env_clear().envs(&spec.env).process_group(0);
+        // It begins with the agent's rights, so that it must not heed what the caller gives, such as LD_PRELOAD.
+        command.env_clear().envs(spec.env.iter().filter(|(name, _)| HEEDED.contains(&name.as_str())));
+        if !spec.terminal {
+            command.process_group(0);
+        }
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
         Ok(Self { child: command.spawn()?, line, init: own_outside()? })
     }
 
     /// Has it go to its place, which is ready.
     pub(super) fn begin(self, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<Child> {
-        if let Some(uid) = spec.containment.uid {
+        if let Some(uid) = spec.containment.user() {
             pipes.hand_over(uid)?;
         }
         channel::send_spec(&self.line, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
@@ -61,8 +67,8 @@ fn own_outside() -> io::Result<Id> {
     Ok(process::read(pid)?.ok_or_else(unknown)?.id)
 }
 
-/// Waits for the place, and goes there. Gives the words of what is to be done.
-pub(crate) fn take_place() -> io::Result<Vec<OsString>> {
+/// Waits for the place, and goes there. Gives what is to be done.
+pub(crate) fn take_place() -> io::Result<ProcessSpec> {
     let (spec, pipes) = channel::receive_spec(rustix::stdio::stdin())?;
     // What follows may fail, which the caller is to see.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
@@ -70,11 +76,13 @@ pub(crate) fn take_place() -> io::Result<Vec<OsString>> {
     if let Some((job, _)) = spec.groups() {
         job.enter()?;
     }
-    if let Some(init) = spec.joins {
-        shared::enter_view(init)?;
+    if let Some(root) = &spec.containment.root {
+        root.enter()?;
+    } else {
+        spec.joins.map(shared::enter_view).transpose()?;
+        privileges::give_up(&spec.containment)?;
     }
-    privileges::give_up(&spec.containment)?;
-    if let Some(uid) = spec.containment.uid {
+    if let Some(uid) = spec.containment.user() {
         privileges::become_user(uid, &spec.containment.groups)?;
     }
     std::env::set_current_dir(&spec.work)?;
@@ -83,5 +91,5 @@ pub(crate) fn take_place() -> io::Result<Vec<OsString>> {
         None => rustix::stdio::dup2_stdin(&nothing)?,
     }
     rustix::stdio::dup2_stdout(&pipes.stdout)?;
-    Ok(spec.command.into_iter().map(OsString::from).collect())
+    Ok(spec)
 }

@@ -67,13 +67,21 @@ fn lead() -> io::Result<()> {
         // The job's orphans are this execution's, not those of the first.
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if spec.containment.root.is_some() {
+        // There it has the job's user, whose `kill -TERM -1` is meant for the others, and may be the first thing that it does.
+        let _inside = runtime.enter();
+        for kind in [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()] {
+            drop(signal(kind)?);
+        }
+    }
     let job = match begin(&spec, pipes) {
         Ok(job) => job,
         Err(message) => return channel::send_message(&line, &message),
     };
     // That a supervisor is gone is known by the end of the line, and then the job ends, too.
     let _ = channel::send_message(&line, &InitMessage::Started);
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    runtime.block_on(async {
         let line = Some(channel::into_stream(line)?);
         Init { line, job: Some(job), shared }.serve().await
     })
@@ -85,14 +93,17 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
         |error: io::Error| InitMessage::Uncontained { words: error.to_string(), passes: trial::may_pass(&error) };
     let containment = &spec.containment;
     let groups = spec.groups();
-    let helper = (spec.is_own && !spec.terminal).then(|| WaitingHelper::start(spec)).transpose();
-    let helper = helper.map_err(uncontained)?;
-    match (&containment.view, spec.joins) {
-        (Some(_), Some(first)) => shared::enter_view(first).map_err(uncontained)?,
-        (Some(view), None) => view::enter(view, containment.uid).map_err(uncontained)?,
-        (None, _) => {}
+    containment.root.iter().try_for_each(|root| root.enter_group()).map_err(uncontained)?;
+    // A fresh root may lack the libraries of the helper, which begins a session at a terminal.
+    let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
+    let helper = needs_helper.then(|| WaitingHelper::start(spec)).transpose().map_err(uncontained)?;
+    match (&containment.root, &containment.view, spec.joins) {
+        (Some(root), ..) => root.enter(),
+        (None, Some(_), Some(first)) => shared::enter_view(first).and_then(|()| privileges::give_up(containment)),
+        (None, Some(view), None) => view::enter(view, containment.uid).and_then(|()| privileges::give_up(containment)),
+        (None, None, _) => privileges::give_up(containment),
     }
-    privileges::give_up(containment).map_err(uncontained)?;
+    .map_err(uncontained)?;
     if let Some((job, _)) = &groups {
         job.enter().map_err(uncontained)?;
     }

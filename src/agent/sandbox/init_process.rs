@@ -49,7 +49,7 @@ impl NamespaceInit {
     pub(super) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<Self, SpawnError> {
         let hold = spec.shared.as_deref().map(|path| SharedNamespaces::open(path).and_then(SharedNamespaces::hold));
         let hold = hold.transpose().map_err(SpawnError::Containment)?;
-        let joins = hold.as_ref().and_then(|hold| hold.joined);
+        let joins = hold.as_ref().map_or(spec.joins, |hold| hold.joined);
         let spec = ProcessSpec { joins, ..spec.clone() };
         let (pid, line) = spawn_init(&spec, pipes).map_err(SpawnError::Containment)?;
         let message = channel::receive_message(&line);

@@ -1,4 +1,4 @@
-//! What the operator gives jobs of a host beside their containment: variables, groups, and how many processes they may have.
+//! What the operator gives jobs of a host beside their containment: variables, groups, and limits of processes and memory.
 //!
 //! Invariants
 //! * A group that the settings name exists when the agent starts.
@@ -24,6 +24,8 @@ mod limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobDefaults {
     processes: Option<u64>,
+    /// Bytes of memory of one worker's jobs; none for the host's.
+    pub(crate) memory: Option<u64>,
     env: BTreeMap<String, String>,
     groups: Vec<u32>,
     /// What single workers have beyond that, by name.
@@ -44,6 +46,7 @@ impl JobDefaults {
         });
         Ok(Self {
             processes: config.job_processes,
+            memory: config.job_memory_bytes,
             env: config.env.clone(),
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,

@@ -8,10 +8,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
-use rustix::fs::{FileType, Gid, Uid};
+use rustix::fs::{FileType, Gid, Mode, Uid};
 use serde::{Deserialize, Serialize};
 
+use super::root::RootPlace;
 use super::view::View;
+use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
 
 /// How a job is contained.
@@ -32,6 +34,19 @@ pub(crate) struct Containment {
     /// Processes and threads that its user may have, where that is not the agent's; none for what the smallest host gives.
     #[serde(default)]
     pub(crate) processes: Option<u64>,
+    /// The memory that it may have; none for the host's.
+    #[serde(default)]
+    pub(crate) memory: Option<MemoryLimit>,
+    /// Its fresh root, which stands in for user, rights and view.
+    #[serde(default)]
+    pub(crate) root: Option<Box<RootPlace>>,
+}
+
+impl Containment {
+    /// The user that the job is started with; none for that of who starts it.
+    pub(super) fn user(&self) -> Option<u32> {
+        self.uid.filter(|_| self.root.is_none())
+    }
 }
 
 /// What is to be started.
@@ -66,11 +81,23 @@ impl JobPipes {
     /// Gives the pipes to the job's user: who opens /dev/stdout opens the pipe anew, and that only its owner may. So it is with
     /// a terminal, by its name.
     pub(super) fn hand_over(&self, uid: u32) -> io::Result<()> {
+        self.each_own(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
+    }
+
+    /// Lets every user of a fresh root open the pipes anew: `su postgres -c 'echo > /dev/stderr'`. Only a process that has them
+    /// finds them.
+    pub(super) fn open_to_all(&self) -> io::Result<()> {
+        self.each_own(|end| {
+            if rustix::termios::isatty(end) { Ok(()) } else { rustix::fs::fchmod(end, Mode::from_raw_mode(0o666)) }
+        })
+    }
+
+    fn each_own(&self, change: impl Fn(&OwnedFd) -> rustix::io::Result<()>) -> io::Result<()> {
         for end in self.stdin.iter().chain([&self.stdout, &self.stderr]) {
             // Anything else, such as /dev/null, is not the job's alone.
             let is_pipe = FileType::from_raw_mode(rustix::fs::fstat(end)?.st_mode) == FileType::Fifo;
             if is_pipe || rustix::termios::isatty(end) {
-                rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid)))?;
+                change(end)?;
             }
         }
         Ok(())

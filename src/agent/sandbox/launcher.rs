@@ -92,6 +92,12 @@ pub(crate) enum HelperTask {
     AsJob { words: usize, copy: Option<Task> },
     /// Wait for a job's place, and do there what comes through standard input.
     InPlace {},
+    /// Make the fresh root of this folder, in this group.
+    MakeRoot { folder: PathBuf, group: PathBuf },
+    /// Enter a new user namespace, perhaps with a network, and stay until standard input ends.
+    HoldNamespaces { network: bool },
+    /// Be the first process of the fresh root that is staged in the current folder.
+    FirstOfRoot {},
 }
 
 impl Launcher {

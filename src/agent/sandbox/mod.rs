@@ -12,6 +12,8 @@
 //! What must happen between fork and exec would need unsafe code there; each process therefore changes itself, and then
 //! executes. Further executions of a lease enter the namespaces of the first (see `shared`).
 //!
+//! A job with a fresh root has none of the three: it is root in namespaces of its lease's (see `root`).
+//!
 //! Invariants
 //! * A job is started with all of its spec's containment, or not at all: falling back is decided before, and reported.
 //! * Nothing here follows a symlink that a job could have made.
@@ -38,6 +40,7 @@ mod job_process;
 pub(crate) mod keyrings;
 mod launcher;
 mod privileges;
+pub(crate) mod root;
 mod shared;
 pub(crate) mod sweep;
 #[cfg(test)]
@@ -54,6 +57,7 @@ pub(crate) use job_defaults::JobDefaults;
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 pub use launcher::{HIDDEN, Launcher};
 pub(crate) use launcher::{HelperTask, NOT_EXECUTABLE, NOT_FOUND, OUTPUT_BYTES, SOURCES};
+pub use root::RootSpec;
 pub(crate) use view::View;
 
 /// A job that was started.
@@ -68,7 +72,7 @@ pub(crate) enum SpawnedJob {
 impl ProcessSpec {
     /// The group of the job, and that of who watches it.
     fn groups(&self) -> Option<(Cgroup, Cgroup)> {
-        let lease = Cgroup::at(self.group.clone()?);
+        let lease = Cgroup::at(self.group.clone().filter(|_| self.containment.root.is_none())?);
         Some((lease.child("job"), lease.child("self")))
     }
 
@@ -76,7 +80,7 @@ impl ProcessSpec {
     fn spawn(&self, pipes: JobPipes) -> io::Result<Child> {
         let none = || io::Error::from(rustix::io::Errno::NOENT);
         let (program, arguments) = self.command.split_first().ok_or_else(none)?;
-        let uid = self.containment.uid;
+        let uid = self.containment.user();
         if let Some(uid) = uid {
             pipes.hand_over(uid)?;
         }
@@ -111,7 +115,14 @@ impl ProcessSpec {
 /// Starts a job. Must be called once, from a process that does nothing else.
 pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, SpawnError> {
     let containment = &spec.containment;
-    if containment.view.is_some() {
+    if let Some(limit) = &containment.memory {
+        let group = containment.root.as_ref().map(|root| &root.group).or(spec.group.as_ref());
+        limit.set(group.map(|group| Cgroup::at(group.join("job"))).as_ref()).map_err(SpawnError::Containment)?;
+    }
+    if let Some(root) = &containment.root {
+        pipes.hand_over(root.spec.ids).and_then(|()| pipes.open_to_all()).map_err(SpawnError::Containment)?;
+    }
+    if containment.view.is_some() || containment.root.is_some() {
         return NamespaceInit::start(spec, pipes).map(SpawnedJob::Within);
     }
     privileges::give_up(containment).map_err(SpawnError::Containment)?;

@@ -43,7 +43,7 @@ pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
 
 /// Cores are written only if the job asks for it. It may not ask where cores go to a folder of the host's choice, which no
 /// step cleans; where they go to the working folder it may.
-fn forbid_cores() -> io::Result<()> {
+pub(super) fn forbid_cores() -> io::Result<()> {
     let pattern = crate::os::kernel::text("/proc/sys/kernel/core_pattern").unwrap_or_else(|_| "/".to_owned());
     if pattern.starts_with(['/', '|']) {
         return set_limit(Resource::Core, 0);
@@ -63,7 +63,16 @@ pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     became.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
 }
 
-fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
+/// Lets what this process starts open as many files as Docker's start script asks for: the root of a fresh root cannot raise a limit.
+pub(super) fn allow_many_files() {
+    const FILES: u64 = 1 << 20;
+    let files = rustix::process::getrlimit(Resource::Nofile);
+    if files.maximum.is_some_and(|most| most < FILES) {
+        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { maximum: Some(FILES), ..files });
+    }
+}
+
+pub(super) fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
     // A host that is stricter stays so.
     let most = rustix::process::getrlimit(resource).maximum.map_or(most, |maximum| maximum.min(most));
     Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?)

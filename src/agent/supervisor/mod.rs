@@ -46,7 +46,8 @@ use crate::failpoint;
 use crate::host::{Lease, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
-use crate::sandbox::{Containment, HelperTask};
+use crate::sandbox::root::RootPlace;
+use crate::sandbox::{Containment, HelperTask, RootSpec};
 
 mod changes;
 mod claim;
@@ -73,7 +74,7 @@ pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::lease_with_folders_in_a_test;
-pub(crate) use spec::{folders, is_prepared};
+pub(crate) use spec::{folders, give_folders, is_prepared, path_for_others};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
@@ -124,6 +125,8 @@ pub struct JobSpec {
     pub cache: String,
     /// It begins with empty ones.
     pub no_cache: bool,
+    /// The fresh root that the lease gets, unless it has begun without.
+    pub root: Option<RootSpec>,
 }
 
 /// What came of starting a job.
@@ -217,10 +220,15 @@ pub(crate) struct SupervisorRecord {
     pub(crate) minds_ends: bool,
 }
 
-/// Starts an execution with these further folders. Returns once its supervisor has taken it on; to be repeated after any
-/// failure or crash.
-pub(crate) async fn start(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>) -> Result<StartOutcome, StartError> {
-    let containment = spec::containment(lease, &folders)?;
+/// Starts an execution with these further folders, and the lease's first in this root. Returns once its supervisor has taken it on;
+/// to be repeated after any failure or crash.
+pub(crate) async fn start(
+    lease: &Lease,
+    job: &JobSpec,
+    folders: Vec<PathBuf>,
+    root: Option<RootPlace>,
+) -> Result<StartOutcome, StartError> {
+    let containment = spec::containment(lease, &folders, root)?;
     start_contained(lease, job, folders, containment).await
 }
 

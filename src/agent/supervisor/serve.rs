@@ -107,14 +107,17 @@ impl Supervisor {
             unrecorded: None,
             exited: false,
         };
-        let ends = match spec.terminal {
-            None => open_pipes(spec.input, spec.merge_output),
-            Some(size) => terminal::open(size),
+        let prepare = || {
+            let root = spec.containment.root.as_ref().map(|root| root.ready()).transpose()?;
+            let ends = match spec.terminal {
+                None => open_pipes(spec.input, spec.merge_output),
+                Some(size) => terminal::open(size, root),
+            };
+            io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, ends?))
         };
-        let started = ends.map_err(SpawnError::Containment).and_then(|(theirs, ours)| {
-            let spec = spec.process_spec(lease, record.grouped).map_err(SpawnError::Containment)?;
-            Ok((sandbox::start(&spec, theirs)?, ours))
-        });
+        let started = prepare()
+            .map_err(SpawnError::Containment)
+            .and_then(|(spec, (theirs, ours))| Ok((sandbox::start(&spec, theirs)?, ours)));
         match started {
             Ok((started, ours)) => {
                 this.take_ends(ours, spec.terminal.is_some())?;
@@ -126,7 +129,7 @@ impl Supervisor {
                 failpoint::hit("agent.supervisor.after_spawn");
             }
             Err(refused) => {
-                this.refused(spec.program(), &refused);
+                this.refused(spec, &refused);
                 this.record();
             }
         }
@@ -256,13 +259,15 @@ impl Supervisor {
         }
     }
 
-    fn refused(&mut self, program: &str, refused: &SpawnError) {
+    fn refused(&mut self, spec: &Spec, refused: &SpawnError) {
+        let (program, lacks) =
+            (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
         let (code, words) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
             SpawnError::Command(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
-            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: not contained: {error}")),
+            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {lacks}: {error}")),
         };
         self.note(i32::from(code), 0, words);
     }

@@ -23,9 +23,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{JobSpec, TerminalSize, terminal};
 use crate::config::is_reserved_variable;
-use crate::host::{Lease, MARK, ShortPaths, outcome_file, reach};
+use crate::host::{Lease, MARK, Roots, ShortPaths, outcome_file, reach};
+use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
+use crate::sandbox::root::{self, RootPlace, RootSpec};
 use crate::sandbox::view::PRIVATE;
 use crate::sandbox::{Containment, Launcher, ProcessSpec, View, user_names};
 use crate::transfer::Task;
@@ -95,8 +97,9 @@ impl Spec {
         self.command.first().map_or("", String::as_str)
     }
 
-    /// What is to be started, for the lease with this folder; `grouped`: in the lease's group.
-    pub(super) fn process_spec(&self, lease: &Path, grouped: bool) -> io::Result<ProcessSpec> {
+    /// What is to be started, for the lease with this folder; `grouped`: in the lease's group. `root`: the first process of its
+    /// fresh root.
+    pub(super) fn process_spec(&self, lease: &Path, grouped: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
         let command = match &self.helper {
             None => self.command.clone(),
             Some(HelperWork::Command) => words(&Launcher::again().as_job(&self.command, None)?),
@@ -110,8 +113,8 @@ impl Spec {
             containment: self.containment.clone(),
             terminal: self.terminal.is_some(),
             is_own: self.helper.is_some(),
-            shared: Some(lease.join(NAMESPACES)),
-            joins: None,
+            shared: root.is_none().then(|| lease.join(NAMESPACES)),
+            joins: root,
         })
     }
 }
@@ -153,7 +156,7 @@ pub(crate) fn is_prepared(lease: &Lease) -> io::Result<bool> {
 }
 
 /// The containment that an execution has: that of the lease's first, or else with folders that are made now.
-pub(super) fn containment(lease: &Lease, folders: &[PathBuf]) -> io::Result<Containment> {
+pub(super) fn containment(lease: &Lease, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
     if let Some(Rooms { mut containment, .. }) = rooms(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment names these paths. A record of 23df20b does not, and its namespaces cannot be entered.
@@ -162,7 +165,10 @@ pub(super) fn containment(lease: &Lease, folders: &[PathBuf]) -> io::Result<Cont
         }
         return Ok(containment);
     }
-    let containment = make_rooms(lease, folders)?;
+    let containment = match root {
+        Some(root) => make_rooms_in(lease, root)?,
+        None => make_rooms(lease, folders)?,
+    };
     if lease.execution_id().is_some() {
         let rooms = Rooms { folders: folders.to_vec(), containment: containment.clone() };
         record::write_unsynced(&lease.folder().join(ROOMS), &rooms)?;
@@ -173,11 +179,15 @@ pub(super) fn containment(lease: &Lease, folders: &[PathBuf]) -> io::Result<Cont
 /// The spec of an execution.
 pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containment: Containment) -> io::Result<Spec> {
     // Those that the first execution has: this one may enter its view.
-    let ways = match &containment.view {
-        Some(view) => ShortPaths::ending(view.short_paths.clone(), lease),
-        None => lease.ways(),
+    let ways = match (&containment.root, &containment.view) {
+        (Some(_), _) => {
+            let [work, home, run, tmp] = [root::WORK, root::HOME, "/run", "/tmp"].map(PathBuf::from);
+            ShortPaths { work, home, run, tmp, ends: Vec::new() }
+        }
+        (None, Some(view)) => ShortPaths::ending(view.short_paths.clone(), lease),
+        (None, None) => lease.ways(),
     };
-    let env = environment(lease, job, &folders, &ways)?;
+    let env = environment(lease, job, &folders, &ways, containment.root.as_ref().map(|root| &root.spec))?;
     let output_bytes = lease.roots().host().launcher().output_bytes();
     Ok(Spec {
         worker: lease.roots().worker().to_owned(),
@@ -200,15 +210,8 @@ pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containmen
     })
 }
 
-/// What a job finds in its environment: what every user of a machine has, then what the operator gives, then what the caller
-/// gives, then what is true in any case.
-fn environment(
-    lease: &Lease,
-    job: &JobSpec,
-    folders: &[PathBuf],
-    ways: &ShortPaths,
-) -> io::Result<BTreeMap<String, String>> {
-    let roots = lease.roots();
+/// The variables that every user of a machine has.
+fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
     let (home, user) = (text(&ways.home)?, user_names::name_of(roots.uid()));
     let mut env: BTreeMap<String, String> = [
@@ -228,6 +231,24 @@ fn environment(
     for (name, folder) in XDG {
         env.insert(name.to_owned(), text(&ways.home.join(folder))?);
     }
+    Ok(env)
+}
+
+/// What a job finds in its environment: what every user of a machine has, then what the operator gives, then what the caller
+/// gives, then what is true in any case.
+fn environment(
+    lease: &Lease,
+    job: &JobSpec,
+    folders: &[PathBuf],
+    ways: &ShortPaths,
+    root: Option<&RootSpec>,
+) -> io::Result<BTreeMap<String, String>> {
+    let roots = lease.roots();
+    let mut env = root.map_or_else(|| usual_environment(roots, ways), |root| Ok(root.env.clone()))?;
+    if root.is_some() && job.terminal.is_none() {
+        // Else a package such as tzdata waits for an answer.
+        env.insert("DEBIAN_FRONTEND".to_owned(), "noninteractive".to_owned());
+    }
     if job.terminal.is_some() {
         // The usual prompt has the user, the host and the path, and says nothing of the worker. Bash reads its settings after PS1.
         let worker = roots.worker().rsplit('/').next().unwrap_or_default();
@@ -237,19 +258,20 @@ fn environment(
     let given = roots.host().job_defaults().env(roots.worker()).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
     if job.terminal.is_some()
-        && let Some(name) = env.get("TERM").and_then(|name| terminal::stand_in(name, &ways.home))
+        && let Some(name) = env.get("TERM").and_then(|name| terminal::stand_in(name, &ways.home, root))
     {
         env.insert("TERM".to_owned(), name.to_owned());
     }
     env.extend(roots.host().job_defaults().about(roots.worker()));
     let named: Result<Vec<String>, _> = folders.iter().map(|folder| text(folder)).collect();
+    let is_apart = root.is_some_and(|root| root.size_bytes > 0);
     let ours = [
         ("TMPDIR", text(&ways.tmp)?),
         ("REMUDA_WORKER", roots.worker().to_owned()),
         ("REMUDA_EPOCH", lease.epoch().to_string()),
         ("REMUDA_JOB", job.job.clone()),
         ("REMUDA_FOLDER", text(&ways.work)?),
-        ("REMUDA_OUTCOME", text(&outcome_file(&ways.work))?),
+        ("REMUDA_OUTCOME", if is_apart { root::OUTCOME_APART.to_owned() } else { text(&outcome_file(&ways.work))? }),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];
@@ -259,7 +281,7 @@ fn environment(
 
 /// A search path without the folders that another user may not enter: looking there for a command would be refused, and
 /// an absent command be reported as one that may not be run.
-fn path_for_others(path: &str) -> String {
+pub(crate) fn path_for_others(path: &str) -> String {
     let closed = |part: &Path| fs::metadata(part).is_ok_and(|found| found.is_dir() && found.mode() & 0o001 == 0);
     let open = path.split(':').filter(|folder| !Path::new(folder).ancestors().any(closed));
     open.collect::<Vec<_>>().join(":")
@@ -288,13 +310,7 @@ pub(super) fn make_rooms(lease: &Lease, folders: &[PathBuf]) -> io::Result<Conta
         fs::create_dir_all(room)?;
         sandbox::hand_over(room, uid)?;
     }
-    let openat2 = host.capabilities().openat2;
-    let mut shown = own.to_vec();
-    for folder in folders {
-        if further(folder, uid, openat2)? {
-            shown.push(folder.clone());
-        }
-    }
+    let shown = [own.to_vec(), give_folders(lease.roots(), folders, uid)?].concat();
     let ways = lease.ways();
     let view = host.capabilities().namespaces.then(|| View {
         hidden: host.state().to_path_buf(),
@@ -318,7 +334,33 @@ pub(super) fn make_rooms(lease: &Lease, folders: &[PathBuf]) -> io::Result<Conta
         view,
         groups: host.job_defaults().groups(lease.roots().worker()),
         processes: Some(host.job_defaults().processes()),
+        memory: lease.roots().memory_limit(),
+        root: None,
     })
+}
+
+/// The same for a job with this fresh root.
+fn make_rooms_in(lease: &Lease, root: RootPlace) -> io::Result<Containment> {
+    for room in [lease.work(), lease.home()] {
+        fs::create_dir_all(&room)?;
+        sandbox::hand_over(&room, Some(root.spec.ids))?;
+    }
+    // As in a container: the job's other users, such as that of a database, read the project. Those of the host do not get so far.
+    rustix::fs::chmod(lease.folder(), Mode::RWXU)?;
+    rustix::fs::chmod(lease.work(), Mode::from_raw_mode(0o755))?;
+    let (uid, memory) = (lease.roots().uid(), root.spec.memory.clone());
+    Ok(Containment { uid, memory, root: Some(Box::new(root)), ..Containment::default() })
+}
+
+/// Gives the further folders to a job's user; those that are there then.
+pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
+    let mut there = Vec::new();
+    for folder in folders {
+        if further(folder, uid, roots.host().capabilities().openat2)? {
+            there.push(folder.clone());
+        }
+    }
+    Ok(there)
 }
 
 /// Gives a further folder to the worker's user, whose alone it is; makes it if only it is missing. False: it is not there.

@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 use super::spec::Spec;
 use super::{poke, signal};
 use crate::host::Lease;
+use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::JobPipes;
+use crate::sandbox::root::{BASE, PREPARED, RootPlace, RootSpec};
 
 /// In the execution's folder: the size that the terminal is to have.
 const SIZE: &str = "size.json";
@@ -39,9 +41,10 @@ pub struct TerminalSize {
 }
 
 /// Makes a terminal: the command's ends, and this process's. What is written there comes out as standard output.
-pub(super) fn open(size: TerminalSize) -> io::Result<(JobPipes, JobPipes)> {
+/// `root`: the first process of the command's fresh root.
+pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let ours = rustix::pty::openpt(flags)?;
+    let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), RootPlace::open_terminal)?;
     rustix::pty::unlockpt(&ours)?;
     let theirs = rustix::pty::ioctl_tiocgptpeer(&ours, flags)?;
     let mut modes = rustix::termios::tcgetattr(&theirs)?;
@@ -59,8 +62,14 @@ pub(super) fn open(size: TerminalSize) -> io::Result<(JobPipes, JobPipes)> {
 
 /// What stands in for a terminal that is newer than its host's descriptions: programs such as `vim` refuse one that they do not
 /// know, and nearly all of today do what xterm does. None where it is described, if only in the user's `home`, or nothing is.
-pub(super) fn stand_in(name: &str, home: &Path) -> Option<&'static str> {
-    let folders: Vec<_> = DESCRIPTIONS.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect();
+pub(super) fn stand_in(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
+    let folders: Vec<_> = match root {
+        Some(root) => {
+            let layers = [BASE, PREPARED].map(|layer| root.template.join(layer));
+            layers.iter().flat_map(|layer| DESCRIPTIONS.map(|folder| layer.join(&folder[1..]))).collect()
+        }
+        None => DESCRIPTIONS.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect(),
+    };
     stand_in_among(name, &folders)
 }
 

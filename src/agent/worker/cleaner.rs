@@ -5,10 +5,12 @@
 //!
 //! Never here: the steps, see `cleanup`; whether the run is still wanted, see `state`.
 
+use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use remuda_wire::v1;
+use remuda_wire::v1::step::Kind;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,8 +20,10 @@ use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
 use crate::residue::baseline;
+use crate::roots::{Templates, lease};
+use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
-use crate::{cleanup, folders};
+use crate::{cleanup, folders, supervisor};
 
 /// What carries out a run.
 pub trait Cleaner: Send + Sync + 'static {
@@ -37,6 +41,16 @@ pub trait Cleaner: Send + Sync + 'static {
 
     /// The worker is never leased again.
     fn retired(&self, _worker: &str) {}
+
+    /// The fresh root of the worker's job, whose pool has these settings.
+    fn root(&self, _worker: &str, _settings: &v1::RootSettings) -> io::Result<RootSpec> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The workers whose last receipt names another fresh root than the host has.
+    fn outdated(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The cause of a run that an operator asked for.
@@ -48,16 +62,19 @@ pub(crate) struct HostCleaner {
     /// Has what was set aside deleted.
     deletes: Arc<Notify>,
     caches: Arc<Tending>,
+    templates: Arc<Templates>,
 }
 
 impl HostCleaner {
-    /// One with tasks beside it, among `tasks`, that until `stop` delete what cleaning has set aside, and look after caches.
+    /// One with tasks beside it, among `tasks`, that until `stop` delete what cleaning has set aside, and look after caches and
+    /// templates.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletes = Arc::new(Notify::new());
         tasks.spawn(later::delete_beside_jobs(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
         let caches = Arc::new(Tending::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
-        Arc::new(Self { host: Arc::clone(host), deletes, caches })
+        let templates = Templates::new(host, &deletes, tasks, stop);
+        Arc::new(Self { host: Arc::clone(host), deletes, caches, templates })
     }
 }
 
@@ -71,11 +88,19 @@ impl Cleaner for HostCleaner {
         let (roots, worker) = (self.host.roots(worker), worker.to_owned());
         let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED);
         let (job, deletes, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletes), Arc::clone(&self.caches));
+        let templates = Arc::clone(&self.templates);
         Box::pin(async move {
             let roots =
                 roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's folder")).ok()?;
             if resumed {
                 cleanup::forget_declared(&roots);
+            }
+            // A plan that only stops the job does not say whether the pool has a root.
+            if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
+                templates.want(roots.pool(), plan.generation, plan.root.as_ref());
+            }
+            if plan.root.is_some() && lease::has_failed(&roots) {
+                templates.doubt(roots.pool());
             }
             let looked = roots.clone();
             let decided = tokio::task::spawn_blocking(move || {
@@ -87,7 +112,8 @@ impl Cleaner for HostCleaner {
                     );
                 }
                 // The files of a job were left for a person to look at: it was reported broken, or held.
-                let was_left = resumed && looked.epochs().is_ok_and(|epochs| !epochs.is_empty());
+                let had_job = |epoch: &u64| supervisor::is_prepared(&looked.lease(*epoch)).unwrap_or(true);
+                let was_left = resumed && looked.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
                 if was_left && let Err(error) = folders::caches::drop_all(&looked) {
                     tracing::warn!(worker = looked.worker(), %error, "cannot drop the worker's caches");
                 }
@@ -96,7 +122,14 @@ impl Cleaner for HostCleaner {
             if let Err(error) = decided.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
-            let receipt = cleanup::run(&plan, &Target { roots: roots.clone(), run, job }, cancel).await;
+            let target = Target { roots: roots.clone(), run, job };
+            let receipt = cleanup::run_with(&plan, &target, Some(&templates), cancel.clone()).await;
+            if !cancel.is_cancelled()
+                && receipt.as_ref().is_ok_and(is_clean)
+                && let Err(error) = make_root_ahead(&templates, &plan, &target)
+            {
+                tracing::warn!(worker, %error, "cannot make the next job's root ahead");
+            }
             caches.ask(&roots, plan.cache_bytes);
             deletes.notify_one();
             receipt.inspect_err(|why| tracing::info!(worker, run, ?why, "cleaning run ended without a receipt")).ok()
@@ -106,7 +139,20 @@ impl Cleaner for HostCleaner {
     fn retired(&self, worker: &str) {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.ask(&roots, 0);
+            if let Err(error) = lease::discard_ahead(&roots) {
+                tracing::warn!(worker, %error, "cannot end the root that was made ahead");
+            }
+            self.deletes.notify_one();
         }
+    }
+
+    fn root(&self, worker: &str, settings: &v1::RootSettings) -> io::Result<RootSpec> {
+        let roots = self.host.roots(worker)?;
+        lease::spec(&roots, &*self.templates.current(roots.pool(), settings)?)
+    }
+
+    fn outdated(&self) -> Vec<String> {
+        self.templates.outdated()
     }
 
     fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {
@@ -121,4 +167,24 @@ impl Cleaner for HostCleaner {
             );
         }
     }
+}
+
+/// Whether every step was done, on a worker that no job has declared unfit.
+fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
+    receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
+}
+
+/// Begins the root of a clean worker's next job, if its pool has roots made ahead.
+fn make_root_ahead(
+    templates: &Arc<Templates>,
+    plan: &v1::CleaningPlan,
+    Target { roots, run, .. }: &Target,
+) -> io::Result<()> {
+    let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return Ok(()) };
+    lease::make_ahead(
+        roots,
+        *run,
+        &*templates.current(roots.pool(), settings)?,
+        folders::allowed(&plan.folders, roots)?,
+    )
 }

@@ -211,7 +211,10 @@ impl Executions {
         }
         failpoint::hit("agent.job.after_admitted");
         let (command, helper) = work(&request);
+        let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
+        let root = root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings)).transpose();
         let spec = JobSpec {
+            root: root.map_err(|error| failed(&error))?,
             digest,
             terminal: request.terminal.map(terminal_size),
             job: assigned.job_id,

@@ -350,6 +350,7 @@ impl SessionManager {
             watch_revision,
             watch_term,
             retired: self.workers.retired(),
+            recheck: self.workers.context().cleaner.outdated(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The start of a job: on a clean worker, what is there is noted first, so that cleaning can tell what the job has left.
 //!
 //! ```text
-//!   further folders allowed ──> user settled ──> baseline, real paths noted ──> caches ──> supervisor
+//!   further folders allowed ──> user settled ──> baseline, real paths noted ──> caches ──> fresh root ──> supervisor
 //! ```
 //!
 //! Invariants
@@ -14,7 +14,7 @@ use crate::host::Lease;
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
-use crate::{folders, supervisor};
+use crate::{folders, roots, supervisor};
 
 /// Starts an execution of a lease. Returns once its supervisor has taken it on; to be repeated after any failure or crash.
 pub(crate) async fn start_job(lease: &Lease, job: &JobSpec) -> Result<StartOutcome, StartError> {
@@ -32,13 +32,16 @@ pub(crate) async fn start_job(lease: &Lease, job: &JobSpec) -> Result<StartOutco
     if let Err(error) = bring_caches(lease, job, first) {
         tracing::warn!(worker = lease.roots().worker(), %error, "the job begins without some of its caches");
     }
-    supervisor::start(lease, job, folders).await
+    let root = job.root.clone().filter(|_| first);
+    let root = root.map(|root| roots::lease::give(lease, root, &folders, !job.cache.is_empty())).transpose()?;
+    supervisor::start(lease, job, folders, root).await
 }
 
 fn bring_caches(lease: &Lease, job: &JobSpec, first: bool) -> std::io::Result<()> {
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
     if first && !job.cache.is_empty() && caches::are_possible(lease.roots()) {
-        caches::take(lease, &job.cache, (!job.no_cache, is_project))?;
+        let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());
+        caches::take(lease, &job.cache, uid, (!job.no_cache, is_project))?;
     }
     if is_project { caches::note_project(lease) } else { Ok(()) }
 }

@@ -26,6 +26,10 @@ pub(crate) struct DevArgs {
     /// Use TLS everywhere and require accounts; certificates and access tokens are made in the folder with the data
     #[arg(long)]
     pub(crate) secure: bool,
+    /// What each job's fresh root is made from: `host`, a folder or an image; or `off`. By default `host` where this is typed
+    /// as root at a terminal and the machine can do it
+    #[arg(long, value_name = "FROM")]
+    pub(crate) root: Option<String>,
     /// Do not restart a replica or agent that exits
     #[arg(long)]
     pub(crate) no_restart: bool,

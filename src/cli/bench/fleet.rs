@@ -274,6 +274,7 @@ impl Agent {
             phase: v1::run_progress::Phase::Started.into(),
         };
         v1::HeartbeatRequest {
+            recheck: Vec::new(),
             agent_id: self.opening.agent_id.clone(),
             session,
             progress: state.open.iter().map(started).collect(),

@@ -17,6 +17,7 @@ mod environment;
 mod holder;
 mod ports;
 mod process_list;
+mod root;
 mod tokens;
 
 use std::collections::BTreeSet;
@@ -28,7 +29,10 @@ use std::time::{Duration, Instant};
 
 use remuda_client::{Client, Patience};
 use remuda_daemon::{escape, log};
-use remuda_wire::v1::{CreatePoolRequest, GetTimeRequest, ListWorkersRequest, PoolSpec, Worker, worker::State};
+use remuda_wire::v1::{
+    CreatePoolRequest, GetPoolRequest, GetTimeRequest, ListWorkersRequest, Pool, PoolSpec, RootSettings,
+    UpdatePoolRequest, Worker, worker::State,
+};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
@@ -57,6 +61,9 @@ mod limits {
 
 /// The pool of all workers.
 const POOL: &str = "default";
+
+/// The fresh root of its jobs, or why they have none.
+type Root = Result<RootSettings, String>;
 
 /// The folder of one cluster: given and kept, or temporary and removed.
 enum Folder {
@@ -162,24 +169,37 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     }
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, until).await?;
-    make_pool(&client, until).await?;
+    let mut root = make_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), until).await?;
+    root::share_templates(folder, args.workers)
+        .map_err(|error| Failure::other(format!("{}: {error}", folder.display())))?;
     for id in 1..=args.workers {
         children.start(config::agent(folder, ports, id, &endpoints, secure.as_ref())?);
     }
-    wait_for_workers(&client, args.workers, until).await?;
+    if let Some(lacks) = wait_for_workers(&client, args.workers, until).await? {
+        // Settings that somebody has chosen are not given up.
+        if args.root.is_some()
+            || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
+        {
+            return Err(Failure::other(format!("no fresh root: {lacks}\n`--root off` starts without one")));
+        }
+        root = Err(lacks);
+        set_root(&client, None).await?;
+        wait_for_workers(&client, args.workers, until).await?;
+    }
     children.all_well();
     let console = format!("http://{}/console/", ports.admin(1));
     if is_watched {
-        say(&welcome(args, &console, &variables));
+        say(&welcome(args, &console, &root::line(&root), &variables));
     } else {
         log::say(&format!("console: {console}"));
+        log::say(&root::line(&root));
         say("ready");
     }
     Ok(())
 }
 
 /// What runs, and what to type next.
-fn welcome(args: &DevArgs, console: &str, variables: &[String]) -> String {
+fn welcome(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
     let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -188,7 +208,7 @@ fn welcome(args: &DevArgs, console: &str, variables: &[String]) -> String {
     let path = folder.map(|folder| format!("PATH='{}':\"$PATH\"", folder.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
-        "{replicas} and {workers} are ready on this machine, until Ctrl-C.\nConsole: {console}\nIn another terminal:\n{exports}  \
+        "{replicas} and {workers} are ready on this machine, until Ctrl-C.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
          remuda run -- echo hello\n  remuda run . -- make test    # in a project of yours"
     )
 }
@@ -217,20 +237,38 @@ async fn wait_for_replica(client: &Client, replicas: u16, until: Instant) -> Res
     Ok(())
 }
 
-async fn make_pool(client: &Client, until: Instant) -> Result<(), Failure> {
+/// Makes the pool with the root that was chosen, and gives the root that it has. One of an earlier start keeps its settings.
+async fn make_pool(client: &Client, root: Root, is_asked: bool, until: Instant) -> Result<Root, Failure> {
     loop {
-        let spec =
-            PoolSpec { description: "made by remuda dev".to_owned(), cache_bytes: limits::CACHE, ..Default::default() };
+        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE);
+        let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
         let request = CreatePoolRequest { pool_id: POOL.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {
-            Ok(_) => return Ok(()),
-            Err(error) if error.code() == tonic::Code::AlreadyExists => return Ok(()),
+            Ok(_) => return Ok(root),
+            Err(error) if error.code() == tonic::Code::AlreadyExists => break,
+            Err(error) if error.code() == tonic::Code::InvalidArgument => return Err(error.into()),
             Err(error) => again(error, until).await?,
         }
     }
+    if is_asked {
+        set_root(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
+    }
+    let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL}"), read: None }).await?.pool;
+    let none = || root.err().unwrap_or_else(|| "--root host gives them one".to_owned());
+    Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
-async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Result<(), Failure> {
+/// Has the pool's roots made from this, or its jobs run without.
+async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> {
+    let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
+    let pool = Some(Pool { name: format!("pools/{POOL}"), spec: Some(spec), ..Default::default() });
+    let update_mask = Some(prost_types::FieldMask { paths: vec!["root.from".to_owned()] });
+    client.write(UpdatePoolRequest { pool, update_mask, ..Default::default() }).await?;
+    Ok(())
+}
+
+/// Waits until every worker is Available, or one says why it has no fresh root.
+async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> = (1..=workers).map(|id| format!("pools/{POOL}/workers/{}", config::worker(id))).collect();
     let mut reported = BTreeSet::new();
     loop {
@@ -240,7 +278,11 @@ async fn wait_for_workers(client: &Client, workers: u16, until: Instant) -> Resu
                 let available =
                     |name: &String| list.workers.iter().any(|w| w.name == *name && w.state() == State::Available);
                 if wanted.iter().all(available) {
-                    return Ok(());
+                    return Ok(None);
+                }
+                let mut out = list.workers.iter().filter_map(|worker| worker.maintenance.as_ref());
+                if let Some(out) = out.find(|out| out.reason == "CLEANING_FAILED" && out.subject == "root") {
+                    return Ok(Some(escape::line(&out.evidence).into_owned()));
                 }
                 for trouble in list.workers.iter().filter_map(trouble) {
                     if !reported.contains(&trouble) {

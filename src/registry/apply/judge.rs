@@ -131,6 +131,7 @@ fn unclean(step: &PlanStep) -> MaintenanceReason {
         | StepKind::Other(_)
         | StepKind::Ipc
         | StepKind::Sockets
+        | StepKind::Root
         | StepKind::Reset => MaintenanceReason::CleaningFailed { step: step.name.clone() },
     }
 }

@@ -30,6 +30,7 @@ mod operators;
 mod pools;
 mod presence;
 mod requests;
+mod roots;
 mod runs;
 mod sessions;
 #[cfg(test)]
@@ -145,6 +146,7 @@ impl Entry<'_> {
             Command::RetryWorker { worker, token } => self.retry_worker(worker, *token),
             Command::GiveUpWorker { worker, token } => self.give_up_worker(worker, *token),
             Command::RemoveWorker { worker, token } => self.remove_worker(worker, *token),
+            Command::RecheckWorker { worker, token } => self.recheck_worker(worker, *token),
             Command::AcknowledgeRetired { worker, session } => self.acknowledge_retired(worker, *session),
             Command::Operate { worker, operation, actor, reason, etag } => {
                 self.operate(worker, operation, actor, reason, *etag)

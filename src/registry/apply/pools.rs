@@ -65,7 +65,7 @@ impl Entry<'_> {
         violations.name("pool", id.as_str(), limits::NAME_BYTES_MAX);
         violations.refuse()?;
         judge_operator(actor, "")?;
-        self.judge_level(spec.placement.feature_level())?;
+        self.judge_level(spec.feature_level())?;
         judge_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
@@ -96,7 +96,7 @@ impl Entry<'_> {
         let pool = self.pool(id)?;
         judge_etag(etag, pool.generation)?;
         judge_operator(actor, "")?;
-        self.judge_level(spec.placement.feature_level())?;
+        self.judge_level(spec.feature_level())?;
         judge_spec(spec)?;
         let (old, before) = (pool.generation, pool.spec.clone());
         if *before == *spec {
@@ -112,6 +112,9 @@ impl Entry<'_> {
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed(id, &before, actor);
+        if before.plan.root() != spec.plan.root() {
+            self.recheck_for_root(id, &before);
+        }
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 

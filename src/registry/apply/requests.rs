@@ -270,6 +270,7 @@ fn keeps_outcome(command: &Command) -> bool {
         | Command::RetryWorker { .. }
         | Command::GiveUpWorker { .. }
         | Command::RemoveWorker { .. }
+        | Command::RecheckWorker { .. }
         | Command::AcknowledgeRetired { .. }
         | Command::DropWaiter { .. }
         | Command::ExpireWaiter { .. }

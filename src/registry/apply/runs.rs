@@ -93,6 +93,7 @@ impl Entry<'_> {
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
         let Judgement { verdict, evidence, culprit, missed } = judge(receipt, self.criteria(worker, cleaning));
+        let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         let believed = verdict != Verdict::Clean && self.state.acts(Mutant::BelieveReceipt);
         let (verdict, missed) =
             if believed { (Verdict::Clean, MissedThresholds::default()) } else { (verdict, missed) };
@@ -121,7 +122,9 @@ impl Entry<'_> {
         if rechecked {
             self.recheck_siblings(id, &agent);
         }
-        if to == StateKind::Ready {
+        if outdated {
+            self.recheck_outdated(id);
+        } else if to == StateKind::Ready {
             self.offer_if_open(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {

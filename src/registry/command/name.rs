@@ -39,6 +39,7 @@ impl Command {
             Self::RaiseFeatureLevel { .. } => "RaiseFeatureLevel",
             Self::AcquireWorkers { .. } => "AcquireWorkers",
             Self::CreateAccount(..) => "CreateAccount",
+            Self::RecheckWorker { .. } => "RecheckWorker",
             Self::CreateTeamAccount { .. } => "CreateTeamAccount",
             Self::RemoveAccount { .. } => "RemoveAccount",
         }

@@ -21,7 +21,7 @@ pub enum Cause {
     Revoked,
     /// Its host started again.
     Rebooted,
-    /// Its receipt was too old when it would have been admitted.
+    /// Its receipt was too old when it would have been admitted, or is of another fresh root.
     StaleReceipt,
     /// It stood free for long.
     IdleCheck,

@@ -121,9 +121,10 @@ impl AgentService {
         let heartbeat = heartbeat_in(&request)?;
         self.check_session(&heartbeat.agent, heartbeat.session, deadline).await?;
         let (progress, retired) = self.news(&heartbeat);
-        if let Some(progress) = progress {
-            // The agent does not wait for it: it repeats it until its watch shows it.
-            tokio::spawn(self.replica.node.propose(vec![progress], Instant::now() + PROGRESS_PATIENCE));
+        let repeated: Vec<_> = progress.into_iter().chain(self.rechecks(&heartbeat)).collect();
+        if !repeated.is_empty() {
+            // The agent does not wait for these: it repeats them until its watch shows them.
+            tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_PATIENCE));
         }
         let Heartbeat { agent, session, .. } = heartbeat;
         let heard = self.replica.liveness.heartbeat(&self.replica.node, agent, session, deadline);
@@ -171,6 +172,23 @@ impl AgentService {
         let retired = retired.into_iter().map(|worker| Command::AcknowledgeRetired { worker, session });
         let runs = Some(runs).filter(|runs| !runs.is_empty()).map(|runs| Command::ReportProgress { runs });
         (runs.map(Proposal::unmarked), retired.map(Proposal::unmarked).collect())
+    }
+
+    /// Commands for the agent's free workers that it wants to be checked again.
+    fn rechecks(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
+        if heartbeat.recheck.is_empty() {
+            return Vec::new();
+        }
+        self.replica.node.read(|state| {
+            let own = heartbeat.recheck.iter().filter_map(|id| state.worker(id));
+            let own = own.filter(|worker| worker.agent == heartbeat.agent);
+            let free = own.filter(|worker| matches!(worker.state, WorkerState::Available { .. }));
+            let commands = free.map(|worker| Command::RecheckWorker { worker: worker.id.clone(), token: worker.token });
+            commands
+                .filter(|command| command.feature_level() <= state.feature_level())
+                .map(Proposal::unmarked)
+                .collect()
+        })
     }
 
     async fn report(

@@ -106,6 +106,8 @@ pub struct Heartbeat {
     pub progress: Vec<RunProgress>,
     /// Retired workers that it has taken note of.
     pub retired: Vec<WorkerId>,
+    /// Workers that it wants to be checked again.
+    pub recheck: Vec<WorkerId>,
 }
 
 /// A heartbeat.
@@ -119,7 +121,6 @@ pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violati
     let session = SessionId(request.session);
     let most = limits::SESSION_WORKERS_MAX;
     found.require(request.progress.len() <= most, "progress", "must have at most 1000 entries");
-    found.require(request.retired.len() <= most, "retired", "must have at most 1000 entries");
     let mut progress = Vec::new();
     for (at, run) in request.progress.iter().take(most).enumerate() {
         let field = format!("progress[{at}]");
@@ -136,11 +137,12 @@ pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violati
         let made = worker.zip(stage);
         progress.extend(made.map(|(worker, stage)| RunProgress { worker, run: Token(run.run), session, stage }));
     }
-    let mut retired = Vec::new();
-    for (at, worker) in request.retired.iter().take(most).enumerate() {
-        retired.extend(found.take(format_args!("retired[{at}]"), name::worker(worker)));
-    }
-    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired }))
+    let [retired, recheck] = [("retired", &request.retired), ("recheck", &request.recheck)].map(|(field, names)| {
+        found.require(names.len() <= most, field, "must have at most 1000 entries");
+        let names = names.iter().take(most).enumerate();
+        names.filter_map(|(at, worker)| found.take(format_args!("{field}[{at}]"), name::worker(worker))).collect()
+    });
+    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck }))
 }
 
 /// The command of ReportCleaning.
@@ -206,6 +208,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
+                root: frozen.and_then(|frozen| super::root::settings_out(&frozen.spec.plan)),
                 cache: keeps.and_then(|frozen| cache_name(frozen.spec, &lease.job_labels)).unwrap_or_default(),
             });
         }

@@ -16,12 +16,17 @@ use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 use remuda_registry::pool::PoolSpec;
 
-use super::{Violations, plan, step_parameters};
+use super::{Violations, duration, plan, root, step_parameters};
 use crate::v1;
 use crate::v1::step::Kind;
 
 /// The steps of the default plan with what these settings say; its own timeouts shrink where `timeout` is below a minute.
-pub(super) fn steps_in(found: &mut Violations, given: &v1::CleaningSettings, timeout: Millis) -> Vec<PlanStep> {
+pub(super) fn steps_in(
+    found: &mut Violations,
+    given: &v1::CleaningSettings,
+    root: Option<&v1::RootSettings>,
+    timeout: Millis,
+) -> Vec<PlanStep> {
     let minute = Millis::mins(1).0;
     let mut steps = CleaningPlan::default().steps;
     for step in &mut steps {
@@ -47,6 +52,12 @@ pub(super) fn steps_in(found: &mut Violations, given: &v1::CleaningSettings, tim
         let condition = steps[at].post_condition.clone();
         let (_, parameters) = step_parameters::parameters_in(found, "cleaning", &step, &StepKind::Baseline, condition);
         steps[at].parameters = parameters;
+    }
+    if let Some(root) = root {
+        let timeout = Some(duration(Millis(root::timeout(root).0 + Millis::secs(5).0)));
+        let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
+        let at = place(&steps, &StepKind::Baseline).unwrap_or(steps.len());
+        steps.splice(at..at, plan::step_in(found, "root", &step));
     }
     let hooks = given.hooks.clone().unwrap_or_default();
     let hooks = [
@@ -92,7 +103,9 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
         baseline: named("baseline", Kind::Baseline).and_then(|step| step.baseline),
         ..Default::default()
     };
-    let made = steps_in(&mut Violations::default(), &settings, spec.cleaning.timeout);
+    let root = root::settings_out(&spec.plan);
+    let mut made = steps_in(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
+    root::place(&mut Violations::default(), &mut made, spec.plan.root().cloned());
     (made == spec.plan.steps).then_some(settings)
 }
 

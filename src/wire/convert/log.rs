@@ -93,6 +93,7 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         Command::EndRun { worker, run } => v1::LogCommand { run: run.0, ..of_worker(worker) },
         Command::Admit { worker, token }
         | Command::BeginIdleCheck { worker, token }
+        | Command::RecheckWorker { worker, token }
         | Command::RetryWorker { worker, token }
         | Command::GiveUpWorker { worker, token }
         | Command::RemoveWorker { worker, token } => v1::LogCommand { token: token.0, ..of_worker(worker) },

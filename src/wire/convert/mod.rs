@@ -22,6 +22,7 @@ pub mod pool;
 pub mod queue;
 pub mod request;
 pub mod returns;
+pub mod root;
 mod step_parameters;
 pub mod worker;
 

@@ -10,7 +10,7 @@ use remuda_registry::plan::{
 use remuda_registry::worker::Cleaning;
 
 use super::step_parameters::{self, command_in};
-use super::{Violations, duration, failure_policy, health, limits};
+use super::{Violations, duration, failure_policy, health, limits, root};
 use crate::v1;
 
 /// A step that names no timeout.
@@ -55,6 +55,7 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
         v1::step::Kind::Sockets => (StepKind::Sockets, PostCondition::NoListeners),
         v1::step::Kind::Reset => (StepKind::Reset, PostCondition::ExitZero),
         v1::step::Kind::Baseline => (StepKind::Baseline, PostCondition::MatchesBaseline),
+        v1::step::Kind::Root => (StepKind::Root, PostCondition::RootMade),
         v1::step::Kind::Unspecified => {
             found.add(format!("{field}.kind"), "must be a kind of step that this version knows");
             return None;
@@ -97,6 +98,7 @@ fn kind_out(kind: &StepKind) -> v1::step::Kind {
         StepKind::Sockets => v1::step::Kind::Sockets,
         StepKind::Reset => v1::step::Kind::Reset,
         StepKind::Baseline => v1::step::Kind::Baseline,
+        StepKind::Root => v1::step::Kind::Root,
         // No release makes these yet; an agent reports a step that it does not know as failed.
         StepKind::Other(_) => v1::step::Kind::Unspecified,
     }
@@ -225,6 +227,7 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
         probes: probes_out(&plan.probes),
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
+        root: root::settings_out(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         disk_free_bytes: least.disk_free_bytes_min.unwrap_or(0),
         disk_free_permille: least.disk_free_permille_min.unwrap_or(0),

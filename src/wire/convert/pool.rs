@@ -9,7 +9,7 @@ use remuda_registry::pool::{Policy, Pool, PoolSpec};
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
-use super::{Violations, default_plan, duration, failure_policy, folders, health, limits, plan, step_parameters};
+use super::{Violations, default_plan, duration, failure_policy, folders, health, limits, plan, root, step_parameters};
 use crate::{mask, name, v1};
 
 /// The full name of the settings' message.
@@ -99,6 +99,10 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
             // It goes on following `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
+        if mask.contains("root.from") && given.root.as_ref().is_none_or(|root| root.from.is_empty()) {
+            // The root's other settings go with it.
+            shown.root = None;
+        }
         mask::copied(SPEC, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
@@ -137,7 +141,13 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         set(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
         set(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
-    cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), &mut made);
+    let parameters = spec.root.as_ref().and_then(|given| root::parameters_in(&mut part, given));
+    let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
+    cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
+    root::place(&mut part, &mut made.plan.steps, parameters);
+    if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
+        part.add("root.size_bytes", "cannot be combined with `cache_bytes`: caches lie outside of a lease's own disk");
+    }
     if spec.cache_bytes > 0 && made.plan.steps.iter().any(step_parameters::bounds_growth) {
         part.add("cache_bytes", "makes the disk grow, so it cannot be combined with `growth_bytes` or `growth_inodes`");
     }
@@ -188,7 +198,12 @@ fn set(found: &mut Violations, field: &str, given: Option<&prost_types::Duration
     }
 }
 
-fn cleaning_in(found: &mut Violations, cleaning: &v1::CleaningSettings, made: &mut PoolSpec) {
+fn cleaning_in(
+    found: &mut Violations,
+    cleaning: &v1::CleaningSettings,
+    root: Option<&v1::RootSettings>,
+    made: &mut PoolSpec,
+) {
     let rules = &mut made.cleaning;
     set(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
     set(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
@@ -201,7 +216,7 @@ fn cleaning_in(found: &mut Violations, cleaning: &v1::CleaningSettings, made: &m
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let named = default_plan::steps_in(found, cleaning, rules.timeout);
+    let named = default_plan::steps_in(found, cleaning, root, rules.timeout);
     if cleaning.steps.is_empty() {
         made.plan.steps = named;
         if cleaning.timeout.is_none() {
@@ -271,6 +286,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         max_age: spec.reuse.max_age.map(duration),
         priority_max: spec.priority_max,
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
+        root: root::settings_out(&spec.plan),
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: Some(duration(spec.maintenance.retry_after)),
             retry_after_max: Some(duration(spec.maintenance.retry_after_max)),

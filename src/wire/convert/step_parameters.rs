@@ -96,7 +96,7 @@ pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]
     found.require(command.iter().all(fits), field, "must have arguments of at most 4096 bytes without NUL");
 }
 
-fn list_in(list: &[String]) -> String {
+pub(super) fn list_in(list: &[String]) -> String {
     serde_json::Value::from(list.to_vec()).to_string()
 }
 
@@ -111,16 +111,18 @@ fn url_in(found: &mut Violations, field: &str, url: &str) {
     found.require(well_formed, field, "must have the form http://host[:port][/path][?query]");
 }
 
+/// Whether a path is absolute, and has no empty parts, `.` or `..`.
+pub(super) fn is_plain_path(path: &str) -> bool {
+    path.len() <= 4_096
+        && !path.contains('\0')
+        && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
+}
+
 fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
     found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
-    let plain = |path: &String| {
-        path.len() <= 4_096
-            && !path.contains('\0')
-            && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
-    };
     let words = "must have absolute paths without empty parts, `.` or `..`";
-    found.require(rules.guarded.iter().all(plain), &guarded, words);
+    found.require(rules.guarded.iter().all(|path| is_plain_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
     // An empty one would allow everything.

@@ -115,6 +115,8 @@ fn heartbeat(world: &World, base: Value) -> Method {
         .bad_alone("progress", &["progress"], [many])
         .bad_alone("progress", &["progress[0].run"], [with("run", 0.into())])
         .bad_alone("progress", &["progress[0].phase"], [0, 99, -1].map(|phase| with("phase", phase.into())))
+        .bad_alone("recheck", &["recheck"], [names.clone()])
+        .bad_alone("recheck", &["recheck[0]"], [json!(["w-1"]), json!([""])])
         .bad_alone("retired", &["retired"], [names])
         .bad_alone("retired", &["retired[0]"], ["", "w-1"].map(|name| json!([name])))
         .answers(quiet, Value::Null, &[("progress", started(CLEANING, stale_run))])

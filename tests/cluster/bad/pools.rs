@@ -150,6 +150,37 @@ impl Method {
             .retention(at)
             .faults(at)
             .breaker(at)
+            .root(at)
+    }
+
+    fn root(mut self, at: &str) -> Self {
+        let whole = format!("{at}.root");
+        let rows: [(&str, Vec<Value>); 8] = [
+            ("from", ["/", "debian:12", "/a/../b", "/a/", "/a\u{0}"].map(Value::from).into()),
+            ("fetch", vec![json!([""]), many("a".into(), 65)]),
+            ("prepare", vec![json!([""]), json!([long(4_097)])]),
+            ("start", vec![json!([""]), json!(["a\u{0}"])]),
+            ("show", vec![json!(["/"]), json!(["tools"]), json!(["/proc/1"]), many("/a".into(), 65)]),
+            ("network", vec![99.into(), (-1).into()]),
+            ("size_bytes", vec![40.into(), (1_u64 << 50).into()]),
+            ("timeout", ["-1s", "0s", "43201s"].map(Value::from).into()),
+        ];
+        for (field, values) in rows {
+            let with = |value: Value| {
+                let mut root = json!({"from": "/srv/ci"});
+                root[field] = value;
+                root
+            };
+            let path = format!("{whole}.{field}");
+            self =
+                self.bad_alone(&whole, &[&path], values.into_iter().map(with)).any(&path, "tried with the whole table");
+        }
+        let own = json!([{"name": "stop", "kind": "KIND_STOP"}, {"name": "root", "kind": "KIND_ROOT"}]);
+        let steps = format!("{at}.cleaning.steps");
+        self.bad_alone(&whole, &[&format!("{whole}.from")], [json!({"prepare": ["true"]})])
+            .bad_alone(&whole, &[&format!("{whole}.fetch")], [json!({"from": "host", "fetch": ["true"]})])
+            .bad_alone(&steps, &[&steps], [own])
+            .any(&format!("{whole}.on_demand"), "a flag")
     }
 
     fn faults(self, at: &str) -> Self {

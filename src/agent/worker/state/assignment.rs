@@ -58,6 +58,8 @@ pub struct AssignedLease {
     pub folders: Vec<String>,
     /// Whose caches the job gets; empty for none.
     pub cache: String,
+    /// The pool's fresh root, if it has one.
+    pub root: Option<Box<v1::RootSettings>>,
     /// The job is known to be gone.
     pub interrupted: bool,
 }
@@ -111,6 +113,7 @@ impl Assignment {
                 stop_grace: lease.stop_grace.as_ref().map_or(0, millis),
                 folders: lease.folders.clone(),
                 cache: lease.cache.clone(),
+                root: lease.root.clone().map(Box::new),
                 interrupted: lease.interrupted,
             }),
             (Ok(State::Ready | State::Available | State::Maintenance | State::Lost), ..) => AssignmentKind::Idle,

@@ -90,6 +90,7 @@ fn next(random: &mut Random, token: &mut u64) -> Assignment {
                 stop_grace: 0,
                 folders: Vec::new(),
                 cache: String::new(),
+                root: None,
                 interrupted: random.below(8) == 0,
             })
         }

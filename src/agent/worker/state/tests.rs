@@ -37,6 +37,7 @@ fn lease(epoch: u64) -> AssignedLease {
         stop_grace: 5_000,
         folders: Vec::new(),
         cache: String::new(),
+        root: None,
         interrupted: false,
     }
 }

@@ -292,7 +292,7 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
         Command::CompleteCleaning { worker, .. } => it(worker, &[Step::Pass, Step::Fail, Step::Spend, Step::Rerun]),
         Command::EndRun { worker, .. } => it(worker, &[Step::Rerun, Step::Fail]),
         Command::Admit { worker, .. } => it(worker, &[Step::Admit, Step::Recheck]),
-        Command::BeginIdleCheck { worker, .. } => it(worker, &[Step::Recheck]),
+        Command::BeginIdleCheck { worker, .. } | Command::RecheckWorker { worker, .. } => it(worker, &[Step::Recheck]),
         Command::RetryWorker { worker, .. } => it(worker, &[Step::Retry]),
         Command::GiveUpWorker { worker, .. } => it(worker, &[Step::GiveUp]),
         Command::Operate { worker, operation, .. } => it(worker, operation_steps(operation)),

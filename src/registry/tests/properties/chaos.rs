@@ -127,6 +127,9 @@ impl Chaos {
         if self.bench.state.feature_level() >= limits::ACCOUNTS_LEVEL && self.bench.revision.is_multiple_of(4) {
             requests.push(Request::unmarked(self.account()));
         }
+        if self.bench.state.feature_level() >= limits::ROOTS_LEVEL && self.bench.revision.is_multiple_of(24) {
+            requests.extend(self.recheck().map(Request::unmarked));
+        }
         self.entry(requests);
     }
 

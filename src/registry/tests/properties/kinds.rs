@@ -59,6 +59,7 @@ kinds! {
     RemoveAccount >= 100,
     // From the third on.
     CreateTeamAccount >= 50,
+    RecheckWorker >= 50,
 }
 
 kinds! {

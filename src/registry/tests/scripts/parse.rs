@@ -116,6 +116,11 @@ fn command(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> 
             let session = args.parsed("session")?.map_or(session_of(row.as_ref()), SessionId);
             Command::AcknowledgeRetired { worker, session }
         }
+        "recheck" => {
+            let (worker, row) = worker(script, args)?;
+            let token = args.parsed("token")?.or(row.map(|row| row.token.0)).unwrap_or(0);
+            Command::RecheckWorker { worker, token: Token(token) }
+        }
         "drop-waiter" => Command::DropWaiter { waiter: WaiterId(args.number()?) },
         "expire-waiter" => Command::ExpireWaiter { waiter: WaiterId(args.number()?) },
         "empty-pool" => Command::EmptyPool { pool: pool(args)? },

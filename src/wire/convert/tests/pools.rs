@@ -168,6 +168,7 @@ fn every_setting_is_shown_as_it_was_given() {
         priority_max: 45,
         // It excludes bounds of growth, and is tried below.
         cache_bytes: 0,
+        root: None,
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: seconds(51),
             retry_after_max: seconds(52),

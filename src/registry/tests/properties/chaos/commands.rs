@@ -254,11 +254,22 @@ impl Chaos {
             spec.placement =
                 Placement { policy: Policy::Warm, cache_bytes: self.seq.is_multiple_of(2).then_some(1 << 30) };
         }
+        if self.seq.is_multiple_of(9) {
+            let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();
+            let (name, kind, timeout) = ("root".into(), remuda_registry::plan::StepKind::Root, Millis(1));
+            let stop = spec.plan.steps[0].clone();
+            spec.plan.steps.push(remuda_registry::plan::PlanStep { name, kind, timeout, parameters, ..stop });
+        }
         if self.rng.chance(50) {
             spec.cleaning.attempts = 0;
         }
         let etag = self.rng.chance(50).then_some(1);
         Command::UpdatePool { pool: pool(number), spec: Box::new(spec), etag, actor: "test".into() }
+    }
+
+    pub(super) fn recheck(&mut self) -> Option<Command> {
+        let worker = self.worker(&[StateKind::Available, StateKind::Ready])?;
+        Some(Command::RecheckWorker { worker: worker.id, token: worker.token })
     }
 
     pub(super) fn drop_waiter(&mut self) -> Option<Command> {

@@ -61,6 +61,19 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
         Some(policy) => return Err(format!("unknown policy {policy}").into()),
     };
     spec.placement.cache_bytes = args.parsed("cache_bytes")?.or(spec.placement.cache_bytes);
+    if let Some(from) = args.key("root") {
+        use remuda_registry::plan::{PlanStep, PostCondition, StepKind};
+        spec.plan.steps.retain(|step| step.kind != StepKind::Root);
+        spec.plan.steps.extend((from != "none").then(|| PlanStep {
+            name: "root".into(),
+            kind: StepKind::Root,
+            timeout: Millis::secs(1),
+            retries: 0,
+            from_attempt: 0,
+            post_condition: PostCondition::RootMade,
+            parameters: [("from".to_owned(), from.to_owned())].into(),
+        }));
+    }
     if let Some(probe) = args.key("probe") {
         spec.plan.probes.push(remuda_registry::plan::Probe {
             name: probe.into(),

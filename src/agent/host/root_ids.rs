@@ -1,0 +1,83 @@
+//! The ids of fresh roots: a range for each worker that nothing else on the host uses, and that stays, since caches belong to it.
+//!
+//! ```text
+//! <claims>/root-<first>       the worker's record below; beside the claims of `user_ids`, under the same lock
+//! workers/<w>/kept/root-ids   the first id
+//! ```
+//!
+//! Invariants
+//! * A claim holds as long as the record that it names says the same.
+//!
+//! Never here: namespaces.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::id_ranges::{IdSpace, disjoint};
+use super::{Roots, user_ids};
+use crate::os::record;
+use crate::sandbox::root::IDS;
+
+/// Where ranges are taken, in this order. Hardly anything uses ids from 2^31 on, and in a root nobody sees them.
+const ZONES: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
+const CLAIM: &str = "root-";
+
+impl Roots {
+    /// The first of the ids that this worker's roots have, claimed when it is first asked for.
+    pub(crate) fn root_ids(&self) -> io::Result<u32> {
+        if let Some(first) = self.recorded_root_ids() {
+            return Ok(first);
+        }
+        let (claims, _lock) = user_ids::lock_claims(Path::new(user_ids::CLAIMS), self.host.state())?;
+        claim(&claims, &self.kept().join("root-ids"), &IdSpace::look()?)
+    }
+
+    /// The same if it has any yet.
+    pub(crate) fn recorded_root_ids(&self) -> Option<u32> {
+        record::read(&self.kept().join("root-ids")).ok().flatten()
+    }
+}
+
+fn claim(claims: &Path, file: &Path, ground: &IdSpace) -> io::Result<u32> {
+    let taken = user_ids::others(claims, "")?;
+    let firsts = ZONES.into_iter().flat_map(|zone| zone.step_by(IDS as usize));
+    let mut ranges = firsts.map(|first| first..first + u64::from(IDS));
+    let free = ranges.find(|range| ground.is_free(range) && taken.iter().all(|taken| disjoint(taken, range)));
+    let none =
+        || io::Error::other("no user ids are free for a fresh root: the agent must run as root on the host itself");
+    let first = free.and_then(|range| u32::try_from(range.start).ok()).ok_or_else(none)?;
+    record::write(&claims.join(format!("{CLAIM}{first}")), &file)?;
+    record::write(file, &first)?;
+    Ok(first)
+}
+
+/// The range that a file among the claims holds for a root; none if it is of another kind, or holds no more, and is removed.
+pub(super) fn claimed(claim: &Path) -> Option<Range<u64>> {
+    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM)?.parse().ok()?;
+    let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
+    // One that cannot be read counts as held.
+    if recorded.is_ok_and(|recorded| recorded != Some(first)) {
+        let _ = fs::remove_file(claim);
+        return None;
+    }
+    Some(first.into()..u64::from(first) + u64::from(IDS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_worker_has_ids_of_its_own_for_as_long_as_it_is_there() {
+        let place = tempfile::tempdir().unwrap();
+        let of = |worker: &str, ground: &IdSpace| claim(place.path(), &place.path().join(worker), ground).unwrap();
+        let all = IdSpace::without(&[]);
+        assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + IDS]);
+        fs::remove_file(place.path().join("a")).unwrap();
+        assert_eq!(of("c", &all), 1 << 31);
+        // As Podman's manual has it for `--userns=auto`.
+        let podman = IdSpace::without(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));
+        assert_eq!(of("d", &podman), 0x7000_0000);
+    }
+}

@@ -1,0 +1,88 @@
+//! What a host's package manager has installed: dpkg or rpm.
+//!
+//! Each function takes the folder that is the system's `/`.
+//!
+//! Never here: installing anything, or taking the package manager's lock, which would make the operator's `apt-get` fail.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use rustix::process::{Flock, FlockType};
+
+use super::orphans;
+
+const DPKG: &str = "var/lib/dpkg/status";
+/// The files that change with every installation.
+const DATABASES: [&str; 4] =
+    [DPKG, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
+const LOCKS: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
+
+/// A text that changes when packages do.
+pub(crate) fn stamp(system: &Path) -> String {
+    let found = DATABASES.iter().filter_map(|database| fs::metadata(system.join(database)).ok());
+    found.map(|found| format!("{} {}.{};", found.len(), found.mtime(), found.mtime_nsec())).collect()
+}
+
+/// Whether packages are being installed at this moment.
+pub(crate) fn are_changing(system: &Path) -> bool {
+    let is_held =
+        |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
+    LOCKS.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
+}
+
+/// Each package with its version.
+pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
+    let Ok(status) = fs::read(system.join(DPKG)) else {
+        let listed = rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
+        return String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect();
+    };
+    let package = |lines: &str| {
+        let field = |name: &str| lines.lines().find_map(|line| line.strip_prefix(name));
+        field("Status: ").filter(|status| !status.ends_with("config-files") && !status.ends_with("not-installed"))?;
+        Some(format!("{} {}", field("Package: ")?, field("Version: ")?))
+    };
+    String::from_utf8_lossy(&status).split("\n\n").filter_map(package).collect()
+}
+
+/// The files and folders that packages own.
+#[derive(Debug, Default)]
+pub(crate) struct Owned(HashSet<PathBuf>);
+
+impl Owned {
+    pub(crate) fn read(system: &Path) -> Self {
+        let info = fs::read_dir(system.join("var/lib/dpkg/info")).into_iter().flatten().flatten();
+        let lists = info.map(|entry| entry.path()).filter(|file| file.extension() == Some(OsStr::new("list")));
+        let mut owned = HashSet::new();
+        for list in lists.filter_map(|list| fs::read(list).ok()).chain([rpm(system, &["-qal"])]) {
+            let paths = list.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"/"));
+            owned.extend(paths.map(|path| merged(Path::new(OsStr::from_bytes(path))).to_owned()));
+        }
+        Self(owned)
+    }
+
+    /// `path`: without the first `/`.
+    pub(crate) fn has(&self, path: &Path) -> bool {
+        self.0.contains(merged(path))
+    }
+}
+
+/// Packages say `/bin/sh` of what lies in `/usr/bin`.
+fn merged(path: &Path) -> &Path {
+    path.strip_prefix("usr").unwrap_or(path)
+}
+
+/// What rpm prints; nothing where the system has none.
+fn rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
+    if !DATABASES[1..].iter().any(|database| system.join(database).exists()) {
+        return Vec::new();
+    }
+    let mut command = Command::new("rpm");
+    command.arg("--root").arg(system).args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let ended = orphans::spawn(|| command.spawn(), |child| Some(child.id())).and_then(|rpm| rpm.wait_with_output());
+    ended.map(|ended| ended.stdout).unwrap_or_default()
+}

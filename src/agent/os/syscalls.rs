@@ -1,0 +1,46 @@
+//! The two system calls of fresh roots that rustix has no function for.
+//!
+//! Never here: anything that has a safe function elsewhere.
+
+#![expect(unsafe_code, reason = "rustix has neither call; each says why it is sound")]
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use rustix::mount::MountAttrFlags;
+
+/// `struct mount_attr` of linux/mount.h.
+#[repr(C)]
+struct MountAttributes {
+    set: u64,
+    clear: u64,
+    propagation: u64,
+    user_namespace: u64,
+}
+
+/// Sets flags of a mount and of all below it. With a user namespace, owners of files appear as if they had been written in it.
+pub(crate) fn mount_setattr(
+    mount: BorrowedFd<'_>,
+    flags: MountAttrFlags,
+    owners: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let flags = if owners.is_some() { flags | MountAttrFlags::MOUNT_ATTR_IDMAP } else { flags };
+    let user_namespace = owners.map_or(0, |owners| owners.as_raw_fd().unsigned_abs().into());
+    let attributes = MountAttributes { set: flags.bits().into(), clear: 0, propagation: 0, user_namespace };
+    let (at, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of::<MountAttributes>());
+    // SAFETY: the kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
+    done(unsafe {
+        libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const attributes, size)
+    })
+}
+
+/// Gives this thread a new, empty session keyring. No namespace holds the one that it has inherited, nor the keys in it.
+pub(crate) fn join_new_keyring() -> io::Result<()> {
+    // SAFETY: without a name the kernel reads no memory.
+    let joined = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
+    done(joined).or_else(|error| if error.raw_os_error() == Some(libc::ENOSYS) { Ok(()) } else { Err(error) })
+}
+
+fn done(result: libc::c_long) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}

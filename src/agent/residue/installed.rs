@@ -1,0 +1,124 @@
+//! Packages and users that a job as the host's root has added, changed or removed. They stay for the next job, so its return names
+//! them; the worker stays in use, unless the pool guards those files.
+//!
+//! Invariants
+//! * What the host changes between two jobs is never named, and what changes while it updates itself only as `unattributed`.
+//!
+//! Never here: undoing any of it; a fresh root has none of it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::activity::{self, Activity};
+use crate::host::Roots;
+use crate::os::{packages, record};
+use crate::processes::Evidence;
+
+/// What a system has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Installed {
+    stamp: String,
+    /// Each with its version.
+    packages: BTreeSet<String>,
+    users: BTreeSet<String>,
+}
+
+impl Installed {
+    /// What it has now. Packages are read only if they are not as they were `before`.
+    fn look(system: &Path, before: Option<&Self>) -> Self {
+        let stamp = packages::stamp(system);
+        let same = before.filter(|before| before.stamp == stamp);
+        let packages = same.map_or_else(|| packages::installed(system), |before| before.packages.clone());
+        let table = fs::read(system.join("etc/passwd")).unwrap_or_default();
+        let table = String::from_utf8_lossy(&table);
+        let users = table.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name.to_owned()).collect();
+        Self { stamp, packages, users }
+    }
+
+    /// `is_updated`: the host's own updates were at work.
+    fn name_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
+        let name = |thing: &str| thing.split(' ').next().unwrap_or_default().to_owned();
+        for (subject, now, was) in
+            [("packages", &self.packages, &before.packages), ("users", &self.users, &before.users)]
+        {
+            let names: BTreeSet<String> = now.iter().map(|thing| name(thing)).collect();
+            let gone = was.iter().map(|thing| name(thing)).filter(|thing| !names.contains(thing));
+            for thing in now.difference(was).cloned().chain(gone.map(|thing| format!("{thing} is gone"))) {
+                match is_updated {
+                    true => evidence.note("unattributed", format!("{subject} {thing}")),
+                    false => evidence.note(&format!("{subject}-changed"), thing),
+                }
+            }
+        }
+    }
+}
+
+/// Notes what the host has, if the job that is about to begin is its root.
+pub(super) fn note(roots: &Roots) -> io::Result<()> {
+    if !is_root(roots) {
+        return Ok(());
+    }
+    let before = noted(roots);
+    let now = Installed::look(Path::new("/"), before.as_ref());
+    if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&path(roots), &now) }
+}
+
+/// Names what has changed since the worker's job began.
+pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
+    if is_root(roots)
+        && activity::is_noted(roots)?
+        && let Some(before) = noted(roots)
+        && let now = Installed::look(Path::new("/"), Some(&before))
+        && now != before
+    {
+        now.name_changes(&before, !Activity::since(roots)?.updates().is_empty(), evidence);
+    }
+    Ok(())
+}
+
+fn is_root(roots: &Roots) -> bool {
+    roots.uid().is_none() && rustix::process::geteuid().is_root()
+}
+
+fn noted(roots: &Roots) -> Option<Installed> {
+    record::read(&path(roots)).ok().flatten()
+}
+
+fn path(roots: &Roots) -> PathBuf {
+    roots.kept().join("installed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_installed_upgraded_and_removed_is_named() {
+        let system = tempfile::tempdir().unwrap();
+        ["etc", "var/lib/dpkg"].iter().for_each(|folder| fs::create_dir_all(system.path().join(folder)).unwrap());
+        let look = |packages: &[(&str, &str, &str)], users: &str| {
+            let one = |(name, status, version): &(_, _, _)| {
+                format!("Package: {name}\nStatus: {status}\nVersion: {version}\n\n")
+            };
+            fs::write(system.path().join("var/lib/dpkg/status"), packages.iter().map(one).collect::<String>()).unwrap();
+            fs::write(system.path().join("etc/passwd"), users).unwrap();
+            Installed::look(system.path(), None)
+        };
+        let (there, gone) = ("install ok installed", "deinstall ok config-files");
+        let before = look(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
+        let now = look(
+            &[("curl", there, "8"), ("jq", there, "1"), ("make", there, "4"), ("vim", gone, "9")],
+            "root:x\njoe:x\n",
+        );
+        let said = |is_updated| {
+            let mut evidence = Evidence::default();
+            now.name_changes(&before, is_updated, &mut evidence);
+            evidence.text()
+        };
+        assert_eq!(said(false), "packages-changed=3 [curl 8, jq 1, vim is gone]; users-changed=1 [joe]");
+        assert!(said(true).starts_with("unattributed=4 [packages curl 8, "));
+    }
+}

@@ -1,0 +1,214 @@
+//! The builder of a pool: it makes templates, and tries roots before jobs get them.
+//!
+//! To the host it is one more worker, `<pool>._root`, which the registry never hears of. So `prepare` runs as any job does, and what a
+//! crash leaves of it is found by name.
+//!
+//! ```text
+//!   a trial without any file ──> fetch ──> base ──> prepare ──> sync, rename        a trial with `start`
+//! ```
+//!
+//! Never here: when a template is made, see `keeper`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use remuda_wire::v1::RootSettings;
+use tokio_util::sync::CancellationToken;
+
+use super::lease;
+use super::source::{self, Source};
+use super::store::{self, Current, Template};
+use crate::failpoint;
+use crate::host::{Host, Lease, Roots};
+use crate::os::record;
+use crate::processes::{self, Control, Scope, StepError, Tally, Target};
+use crate::sandbox::root::{BASE, PREPARED, RootSpec, UPPER};
+use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
+
+/// What a builder is called among its pool's workers. No worker's name has this form.
+pub(super) const NAME: &str = "_root";
+
+mod limits {
+    use std::time::Duration;
+
+    /// Between two looks at a root or a command.
+    pub(super) const LOOK: Duration = Duration::from_millis(40);
+    /// For the daemons of `prepare` to put their files in order, and for all to be gone.
+    pub(super) const GRACE: Duration = Duration::from_secs(10);
+    pub(super) const ENDING: Duration = Duration::from_secs(30);
+    /// A trial, with the two minutes of `start`.
+    pub(super) const TRIAL: Duration = Duration::from_secs(180);
+    /// Of what `prepare` prints: in the reason of a failure, and in its log.
+    pub(super) const LAST_WORDS: usize = 300;
+    pub(super) const LOG: u64 = 16 << 20;
+}
+
+/// A pool's builder, at work until it is cancelled.
+pub(super) struct Builder {
+    pub(super) roots: Roots,
+    pub(super) cancel: CancellationToken,
+}
+
+/// The folders of a pool's builder.
+pub(super) fn roots_of(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
+    host.unlisted_roots(&format!("pools/{pool}/workers/{NAME}"))
+}
+
+impl Builder {
+    /// Makes a template. The caller has the lock of its key. `is_first`: these settings have none on this host.
+    pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
+        let host = Arc::clone(self.roots.host());
+        let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TRIAL), &self.cancel);
+        let folder = store::unfinished(&store::folder(&host)?, &store::key(settings));
+        store::discard(&folder, &self.roots)?;
+        store::begin(&folder)?;
+        let (base, made) = (folder.join(BASE), SystemTime::now());
+        let mut template = Template { folder, made, fingerprint: String::new(), is_of_host: false, prepared: None };
+
+        // What the host lacks is known at once, not after a long download.
+        fs::create_dir(&base)?;
+        let bare = RootSettings { start: Vec::new(), ..settings.clone() };
+        self.try_out(&Current { settings: bare.clone(), template: template.clone() }).await?;
+        fs::remove_dir(&base)?;
+
+        if !settings.fetch.is_empty() && (is_first || !Path::new(&settings.from).exists()) {
+            Path::new(&settings.from).parent().map(fs::create_dir_all).transpose()?;
+            let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
+            self.run("root.fetch", &settings.fetch, &env, &control).await?;
+        }
+        let source = Source::at(&settings.from, &host)?;
+        template.is_of_host = source == Source::Host;
+        let (walked, into, bounds) = (source.clone(), base.clone(), control.clone());
+        template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
+        if let Source::File(file) = &source {
+            fs::create_dir(&base)?;
+            self.run("unpacking root.from", &source::unpacking(file, &base)?, &BTreeMap::new(), &control).await?;
+        }
+        source::check_base(&base, &settings.from)?;
+        failpoint::hit("agent.template.after_base");
+        if !settings.prepare.is_empty() {
+            let (began, current) = (Instant::now(), Current { settings: bare, template: template.clone() });
+            let prepared = self.prepare(&current, &control).await;
+            self.clear().await?;
+            prepared?;
+            template.prepared = Some((began.elapsed(), self.roots.root_ids()?));
+        }
+        blocking(move || Ok(template.complete()?)).await
+    }
+
+    /// Makes one root, and removes it.
+    pub(super) async fn try_out(&self, current: &Current) -> Result<(), StepError> {
+        let made = async {
+            let lease = self.next_lease().await?;
+            let place = lease::begin(&lease, &lease::spec(&self.roots, current)?)?;
+            let control = Control::new(limits::TRIAL, &self.cancel);
+            while lease::is_being_made(&place) {
+                pause(&control).await?;
+            }
+            Ok(lease::outcome(&place)?)
+        };
+        let made = made.await;
+        self.clear().await.and(made)
+    }
+
+    /// Runs `prepare` as a job, and makes what it has written the template's second layer.
+    async fn prepare(&self, current: &Current, control: &Control) -> Result<(), StepError> {
+        let lease = self.next_lease().await?;
+        let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::spec(&self.roots, current)? };
+        let place = lease::give(&lease, spec, &[], false)?;
+        let upper = place.folder.join(UPPER);
+        let command = current.settings.prepare.clone();
+        let job = JobSpec { job: "prepare".to_owned(), command, merge_output: true, ..JobSpec::default() };
+        supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
+        failpoint::hit("agent.template.in_prepare");
+        let log = self.roots.kept().join("prepare.log");
+        let (mut output, mut logged, mut words) =
+            (Reader::new(&lease, Stream::Stdout, 0), record::private(&log)?, Vec::new());
+        let how = loop {
+            let state = supervisor::execution_state(&lease)?;
+            while let Some(chunk) = output.next(1 << 16)? {
+                if chunk.offset < limits::LOG {
+                    logged.write_all(&chunk.data)?;
+                }
+                words.extend(chunk.data);
+                words.drain(..words.len().saturating_sub(limits::LAST_WORDS));
+            }
+            match state {
+                ExecutionState::Ended(exit) if (exit.code, exit.signal) == (0, 0) => {
+                    processes::stop_lease(&lease, limits::GRACE, &self.cancel)
+                        .await?
+                        .then_some(())
+                        .ok_or(StepError::TimedOut)?;
+                    return Ok(fs::rename(upper, current.template.folder.join(PREPARED))?);
+                }
+                ExecutionState::Ended(exit) if !exit.failure.is_empty() => {
+                    break format!("cannot run: {}", exit.failure);
+                }
+                ExecutionState::Ended(exit) if exit.signal == 0 => break format!("has failed with {}", exit.code),
+                ExecutionState::Ended(_) | ExecutionState::Lost { .. } => break "was killed".to_owned(),
+                ExecutionState::None | ExecutionState::Running { .. } => match pause(control).await {
+                    Err(StepError::TimedOut) => break "takes longer than root.timeout".to_owned(),
+                    paused => paused?,
+                },
+            }
+        };
+        let words = String::from_utf8_lossy(&words);
+        Err(io::Error::other(format!("root.prepare {how}: {} (see {})", words.trim(), log.display())).into())
+    }
+
+    /// Runs a command on the host, as a hook is.
+    async fn run(
+        &self,
+        what: &str,
+        command: &[String],
+        env: &BTreeMap<String, String>,
+        control: &Control,
+    ) -> Result<(), StepError> {
+        let target = Target { roots: self.roots.clone(), run: self.next_lease().await?.epoch(), job: String::new() };
+        let ended = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
+        match ended.status {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", ended.output)).into()),
+            None => Err(control.check().err().unwrap_or(StepError::TimedOut)),
+        }
+    }
+
+    /// A lease of which nothing is there, on a builder that has nothing of earlier ones.
+    async fn next_lease(&self) -> Result<Lease, StepError> {
+        self.clear().await?;
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))
+    }
+
+    /// Ends and removes all that the builder has, whichever agent has begun it. This is not cancelled.
+    pub(super) async fn clear(&self) -> Result<(), StepError> {
+        let roots = self.roots.clone();
+        blocking(move || {
+            let scope = Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
+            let control = Control::new(limits::ENDING, &CancellationToken::new());
+            processes::stop(&scope, Duration::ZERO, &control, &mut Tally::default())?;
+            for epoch in roots.epochs()? {
+                store::discard(&roots.lease(epoch).folder(), &roots)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+async fn pause(control: &Control) -> Result<(), StepError> {
+    control.check()?;
+    tokio::time::sleep(limits::LOOK).await;
+    Ok(())
+}
+
+/// Work on files, away from the threads that serve.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
+) -> Result<T, StepError> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

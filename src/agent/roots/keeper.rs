@@ -1,0 +1,331 @@
+//! Keeps each pool's template as its settings and its source are: a task for each pool, beside the jobs.
+//!
+//! ```text
+//!   a round: what was current before the agent's start is tried ──> is the newest template stale? ──> make one ──> try it ──> current
+//! ```
+//!
+//! A round comes when the settings change, when a return finds the source's packages changed, and every few minutes. The registry
+//! learns of it by receipts: a free worker whose last one says something else asks to be checked again.
+//!
+//! Invariants
+//! * Jobs keep what is current, with the settings that it was tried with, until a newer root has worked.
+//! * A cleaning run waits only where there is nothing current, and for a moment after a change of the settings.
+//!
+//! Never here: making anything, see `builder`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use remuda_wire::convert::root::{FAILED, MAKING};
+use remuda_wire::v1::{RootSettings, root_settings};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::builder::{self, Builder, blocking};
+use super::lease;
+use super::source::Source;
+use super::store::{self, Current};
+use crate::host::{Host, Roots};
+use crate::processes::{Control, StepError};
+
+mod limits {
+    use std::time::Duration;
+
+    /// Between two rounds. Each looks at every file of the source, and one after a failure makes the template again.
+    pub(super) const ROUNDS: Duration = Duration::from_secs(300);
+    /// What a cleaning run waits for a root of changed settings. Most changes need no new template, and are done by then.
+    pub(super) const CHANGE: Duration = Duration::from_secs(3);
+    /// Between two tries to get the lock of a key.
+    pub(super) const LOCK: Duration = Duration::from_millis(50);
+    /// Half of the time for which the registry keeps a receipt, and so what it says of the root.
+    pub(super) const TOLD: Duration = Duration::from_secs(12 * 3600);
+}
+
+/// The templates of an agent's pools.
+pub(crate) struct Templates {
+    host: Arc<Host>,
+    pools: Mutex<BTreeMap<String, Pool>>,
+    /// Has what was set aside deleted.
+    deletes: Arc<Notify>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// Of the newest settings that were heard of.
+    generation: u64,
+    keeper: Option<Keeper>,
+    status: watch::Sender<Status>,
+    /// Held by the task of a keeper: the next one begins when that has ended.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// What each worker's last receipt says of the root, and since when.
+    told: BTreeMap<String, (String, Instant)>,
+}
+
+struct Keeper {
+    settings: RootSettings,
+    asked: Arc<Notify>,
+    cancel: CancellationToken,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Status {
+    /// What jobs get. It has worked since the agent was started.
+    current: Option<Arc<Current>>,
+    /// Whether that is not what the pool asks for, and another is on its way.
+    is_making: bool,
+    /// Why the last round has brought none.
+    failure: Option<String>,
+    /// The source's stamp when the last round began.
+    stamp: String,
+}
+
+impl Templates {
+    pub(crate) fn new(
+        host: &Arc<Host>,
+        deletes: &Arc<Notify>,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Arc<Self> {
+        let (host, deletes, tasks, stop) = (Arc::clone(host), Arc::clone(deletes), tasks.clone(), stop.clone());
+        Arc::new(Self { host, pools: Mutex::default(), deletes, tasks, stop })
+    }
+
+    /// Takes note of a pool's settings, unless newer ones are known.
+    pub(crate) fn want(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
+        let mut pools = self.pools.lock();
+        let is_new = !pools.contains_key(pool);
+        let known = pools.entry(pool.to_owned()).or_default();
+        let is_same = known.keeper.as_ref().map(|keeper| &keeper.settings) == settings;
+        if generation < known.generation {
+            return;
+        }
+        known.generation = generation;
+        // At the first word of a pool without a root, an earlier agent may have left one.
+        if is_same && !(is_new && self.host.state().join(store::TEMPLATES).exists()) {
+            return;
+        }
+        known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
+        known.status.send_modify(|status| {
+            status.current.take_if(|_| settings.is_none());
+            (status.is_making, status.failure) = (true, None);
+        });
+        let (asked, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
+        known.keeper =
+            settings.map(|it| Keeper { settings: it.clone(), asked: Arc::clone(&asked), cancel: cancel.clone() });
+        let (this, pool, settings) = (Arc::clone(self), pool.to_owned(), settings.cloned());
+        let (turn, status) = (Arc::clone(&known.turn), known.status.clone());
+        self.tasks.spawn(async move {
+            let _turn = turn.lock().await;
+            if let Some(settings) = settings {
+                while !cancel.is_cancelled() {
+                    this.round(&pool, &settings, &status, &cancel).await;
+                    this.tidy(None).await;
+                    let _ = cancel.run_until_cancelled(tokio::time::timeout(limits::ROUNDS, asked.notified())).await;
+                }
+            } else {
+                this.tidy(Some(&pool)).await;
+            }
+        });
+    }
+
+    /// A root could not be made: the pool's is tried again before its workers are offered.
+    pub(crate) fn doubt(&self, pool: &str) {
+        if let Some(pool) = self.pools.lock().get(pool) {
+            pool.status.send_modify(|status| status.current = None);
+        }
+    }
+
+    /// Step `root`: waits until the worker's pool has a root, and says which; or why it has none.
+    pub(crate) async fn check(&self, roots: &Roots, control: &Control) -> Result<Result<String, String>, StepError> {
+        let (mut status, is_changed) = {
+            let pools = self.pools.lock();
+            let Some((pool, keeper)) = pools.get(roots.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
+            else {
+                return Ok(Ok("none: the pool has changed".to_owned()));
+            };
+            let now = pool.status.borrow().clone();
+            if !now.is_making && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
+                pool.status.send_modify(|status| status.is_making |= status.current.is_none());
+                keeper.asked.notify_one();
+            }
+            let is_changed = !pool.told.get(roots.worker()).is_some_and(|(told, _)| told.ends_with(MAKING));
+            (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
+        };
+        if is_changed {
+            let _ = tokio::time::timeout(limits::CHANGE, status.wait_for(|status| !status.is_making)).await;
+        }
+        let settled = status.wait_for(|status| status.current.is_some() || !status.is_making);
+        let status = match control.token().run_until_cancelled(tokio::time::timeout(control.left(), settled)).await {
+            None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
+            Some(Err(_)) => return Err(StepError::TimedOut),
+            Some(Ok(Ok(status))) => status.clone(),
+        };
+        let Some(words) = status.words() else { return Ok(Err(status.failure.unwrap_or_default())) };
+        // A host that has no ids left for this worker says so before a job comes.
+        if let Err(error) = roots.root_ids() {
+            return Ok(Err(error.to_string()));
+        }
+        if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
+            pool.told.insert(roots.worker().to_owned(), (words.clone(), Instant::now()));
+        }
+        Ok(Ok(words))
+    }
+
+    /// What a job of this pool gets. `settings`: those of its lease, which begin a keeper where the agent has none yet.
+    pub(crate) fn current(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<Current>> {
+        self.want(pool, 0, Some(settings));
+        let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
+        let stored = || Current::load(&builder::roots_of(&self.host, pool).ok()?).map(Arc::new);
+        status.current.or_else(stored).ok_or_else(|| {
+            let why = status.failure.unwrap_or_else(|| "it is being made; try again".to_owned());
+            io::Error::other(format!("this host has no root for the pool yet: {why}"))
+        })
+    }
+
+    /// The workers whose last receipt says something else of the root than is so.
+    pub(crate) fn outdated(&self) -> Vec<String> {
+        let mut outdated = Vec::new();
+        for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
+            let status = pool.status.borrow();
+            let words = status.words();
+            if words.is_some() || status.failure.is_some() {
+                let is_old =
+                    |(told, at): &(String, Instant)| Some(told) != words.as_ref() || at.elapsed() > limits::TOLD;
+                outdated.extend(pool.told.iter().filter(|(_, told)| is_old(told)).map(|(worker, _)| worker.clone()));
+            }
+        }
+        outdated
+    }
+
+    async fn round(
+        &self,
+        pool: &str,
+        settings: &RootSettings,
+        status: &watch::Sender<Status>,
+        cancel: &CancellationToken,
+    ) {
+        status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
+        let renewed = async {
+            let builder = Builder { roots: builder::roots_of(&self.host, pool)?, cancel: cancel.clone() };
+            renew(&builder, settings, status).await
+        };
+        let failure = match renewed.await {
+            _ if cancel.is_cancelled() => return,
+            Ok(()) => None,
+            Err(StepError::TimedOut) => Some("making it takes longer than root.timeout".to_owned()),
+            Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
+        };
+        if let Some(failure) = &failure {
+            tracing::warn!(pool, failure, "cannot make the pool's fresh root");
+        }
+        status.send_modify(|status| (status.is_making, status.failure) = (false, failure));
+    }
+
+    /// Lets go of the templates of this pool, and of pools that have no worker here, and has those deleted that nothing needs.
+    async fn tidy(&self, without_root: Option<&str>) {
+        let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
+        let tidied = async {
+            let workers = host.others("")?;
+            let has_root =
+                |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
+            for folder in fs::read_dir(host.state().join("workers"))?.flatten() {
+                let name = folder.file_name().to_string_lossy().into_owned();
+                let pool = name.strip_suffix(builder::NAME).and_then(|pool| pool.strip_suffix('.'));
+                if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
+                    let builder = Builder { roots: builder::roots_of(&host, pool)?, cancel: self.stop.clone() };
+                    builder.clear().await?;
+                    Current::remove(&builder.roots.kept())?;
+                }
+            }
+            Ok::<_, StepError>(())
+        };
+        if let Err(error) = tidied.await {
+            tracing::warn!(%error, "cannot delete the templates that nothing uses");
+        }
+        self.deletes.notify_one();
+    }
+}
+
+/// Sees that what is current is of these settings, and of the source as it is.
+async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sender<Status>) -> Result<(), StepError> {
+    let host = Arc::clone(builder.roots.host());
+    host.settle()?;
+    lease::check_host(&builder.roots)?;
+    let mut refused = None;
+    if status.borrow().current.is_none()
+        && let Some(stored) = Current::load(&builder.roots)
+    {
+        match builder.try_out(&stored).await {
+            Ok(()) => status.send_modify(|status| {
+                status.is_making = stored.settings != *settings;
+                status.current = Some(Arc::new(stored));
+            }),
+            Err(error) => refused = Some((stored, error)),
+        }
+    }
+    let (folder, key) = (store::folder(&host)?, store::key(settings));
+    let control = Control::new(Duration::MAX, &builder.cancel);
+    let _lock = loop {
+        match store::try_lock(&folder, &key)? {
+            Some(lock) => break lock,
+            None => control.check()?,
+        }
+        tokio::time::sleep(limits::LOCK).await;
+    };
+    let newest = store::newest(&folder, &key);
+    // A source that has gone leaves its template as it is, unless it can be fetched.
+    let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
+        (Some(newest), Ok(source)) => {
+            blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
+        }
+        (Some(_), Err(_)) => settings.fetch.is_empty(),
+        (None, _) => false,
+    };
+    let template = match newest {
+        Some(newest) if is_fresh => newest,
+        newest => {
+            status.send_modify(|status| status.is_making = true);
+            let template = builder.make(settings, newest.is_none()).await?;
+            tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
+            // `fetch` has changed it.
+            status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
+            template
+        }
+    };
+    let wanted = Current { settings: settings.clone(), template };
+    if status.borrow().current.as_deref() != Some(&wanted) {
+        match refused {
+            Some((stored, error)) if stored == wanted => return Err(error),
+            _ => builder.try_out(&wanted).await?,
+        }
+        wanted.save(&builder.roots)?;
+        status.send_modify(|status| {
+            (status.current, status.is_making, status.failure) = (Some(Arc::new(wanted)), false, None)
+        });
+    }
+    Ok(())
+}
+
+impl Status {
+    /// Which root the next job gets, for a receipt; none if it gets none.
+    fn words(&self) -> Option<String> {
+        let Current { settings, template } = self.current.as_deref()?;
+        let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
+        let prepared =
+            template.prepared.map(|(took, _)| format!(", prepared in {}s", took.as_secs())).unwrap_or_default();
+        let network = if settings.network() == root_settings::Network::Host { "the host's" } else { "own" };
+        // While a failed one is tried again nothing changes: each change has the free workers checked.
+        let next = match &self.failure {
+            Some(failure) => format!("{FAILED}{failure}"),
+            None if self.is_making => MAKING.to_owned(),
+            None => String::new(),
+        };
+        Some(format!("{} as of {made}{prepared}; {network} network{next}", settings.from))
+    }
+}

@@ -1,0 +1,199 @@
+//! The root of a worker's next lease: made ahead while the worker is free, or else when the lease's first command comes.
+//!
+//! One that is made ahead lies where a lease with the token of the last cleaning run would. So the next run removes it like any
+//! lease's, whether or not a job has had it, and no agent needs to remember it.
+//!
+//! Invariants
+//! * A root that lives has served no earlier lease: step `stop` is in every run, and ends it.
+//! * A job gets one that was made ahead only if a new one would be the same.
+//!
+//! Never here: mounting.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use remuda_wire::v1::root_settings;
+
+use super::source;
+use super::store::{self, Current};
+use crate::config::is_reserved_variable;
+use crate::host::{Lease, MARK, Roots, outcome_file};
+use crate::os::{orphans, record};
+use crate::sandbox::root::{Device, HOME, LOCK, Made, Network, ROOT, RootPlace, RootSpec, SPEC};
+use crate::sandbox::{HelperTask, user_names};
+use crate::{failpoint, supervisor};
+
+/// Where root finds programs in every distribution.
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Says why this host gives no fresh roots, as far as that is known without a trial.
+pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
+    let has = roots.host().capabilities();
+    Err(io::Error::other(match () {
+        () if !has.root => "a fresh root needs an agent that runs as root",
+        () if !has.own_uid || !has.namespaces => {
+            "a fresh root needs containment = \"strongest\", and an agent that runs on the host itself"
+        }
+        () if has.cgroup.is_none() => "a fresh root needs cgroup v2, and cgroup = \"auto\"",
+        () if !has.cgroup_kill || !has.openat2 => "a fresh root needs Linux 5.19",
+        () => return Ok(()),
+    }))
+}
+
+/// What a root of this worker is made of now, but for further folders.
+pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> io::Result<RootSpec> {
+    check_host(roots)?;
+    let (host, worker) = (roots.host(), roots.worker());
+    let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
+    for folder in &show {
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", folder.display()));
+        source::refuse_own("root.show", &fs::canonicalize(folder.join(".")).map_err(named)?, host)?;
+    }
+    // The builder's name is none that a host may have.
+    let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
+    let mut path: Vec<String> = Vec::new();
+    let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::path_for_others(&own));
+    for folder in own.iter().flat_map(|own| own.split(':')).chain(PATH.split(':')) {
+        if folder.starts_with('/') && !path.iter().any(|known| known == folder) {
+            path.push(folder.to_owned());
+        }
+    }
+    let usual = [
+        ("PATH", path.join(":").as_str()),
+        ("HOME", HOME),
+        ("USER", "root"),
+        ("LOGNAME", "root"),
+        ("SHELL", user_names::SHELL),
+        ("LANG", "C.UTF-8"),
+        // GitHub's runner refuses root without it.
+        ("RUNNER_ALLOW_RUNASROOT", "1"),
+        ("REMUDA_WORKER", worker),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let given = host.job_defaults().env(worker).into_iter().filter(|(name, _)| !is_reserved_variable(name));
+    let env: BTreeMap<_, _> = usual.into_iter().chain(given).chain(host.job_defaults().about(worker)).collect();
+    Ok(RootSpec {
+        template: template.folder.clone(),
+        prepared_by: template.prepared.map(|(_, ids)| ids),
+        ids: roots.root_ids()?,
+        network: Network::of_host(settings.network() != root_settings::Network::Host, &host_name),
+        host_name,
+        show,
+        further: Vec::new(),
+        devices: Device::open_to(Path::new("/dev"), &host.job_defaults().groups(worker)),
+        size_bytes: settings.size_bytes,
+        processes: host.job_defaults().processes(),
+        memory: roots.memory_limit(),
+        start: settings.start.clone(),
+        env,
+        is_to_prepare: false,
+    })
+}
+
+/// Begins to make the root of a free worker's next lease, after the cleaning run with this token.
+pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, folders: Vec<PathBuf>) -> io::Result<()> {
+    let further = folders.into_iter().filter(|folder| folder.is_dir()).collect();
+    begin(&roots.lease(run), &RootSpec { further, ..spec(roots, current)? }).map(drop)
+}
+
+/// Gives a lease its root, which need not be ready yet. To be repeated after any failure or crash, until its first command.
+pub(crate) fn give(lease: &Lease, spec: RootSpec, folders: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
+    let roots = lease.roots();
+    let spec = RootSpec { further: supervisor::give_folders(roots, folders, Some(spec.ids))?, ..spec };
+    let mut fitting = None;
+    for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
+        let folder = folder_of(&token);
+        let is_same = record::read::<RootSpec>(&folder.join(SPEC)).is_ok_and(|made| made.as_ref() == Some(&spec));
+        if fitting.is_none() && is_same && (is_being_made(&folder) || outcome(&folder).is_ok()) {
+            fitting = Some(token);
+        } else if folder.exists() {
+            discard(&token)?;
+        }
+    }
+    let token = fitting.map_or_else(|| begin(lease, &spec).map(|_| lease.clone()), Ok)?;
+    let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
+    let (folder, outcome) = (folder_of(&token), outcome_file(&lease.work()));
+    Ok(RootPlace { folder, group, spec, lease: lease.folder(), outcome, has_caches })
+}
+
+/// Starts the maker of a root, and gives the root's folder.
+pub(super) fn begin(token: &Lease, spec: &RootSpec) -> io::Result<PathBuf> {
+    let (folder, group) = (folder_of(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
+    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+    store::hold(&spec.template, &folder.join("template"))?;
+    record::write_unsynced(&folder.join(SPEC), spec)?;
+    let lock = record::private(&folder.join(LOCK))?;
+    lock.lock()?;
+    // Here, so that a maker that comes late finds it removed by cleaning, and ends.
+    group.child(ROOT).create()?;
+    failpoint::hit("agent.root.before_maker");
+    let task = HelperTask::MakeRoot { folder: folder.clone(), group: group.path().to_owned() };
+    let mut command = tokio::process::Command::from(token.roots().host().launcher().command(&task)?);
+    command.env(MARK, token.mark()).current_dir("/").stdin(lock).stdout(Stdio::null()).stderr(Stdio::null());
+    orphans::spawn(|| command.spawn(), |child| child.id())?;
+    Ok(folder)
+}
+
+/// Whether the maker of the root in this folder is at work.
+pub(super) fn is_being_made(folder: &Path) -> bool {
+    let is_held = File::open(folder.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_err());
+    is_held && Made::read(folder).is_none()
+}
+
+/// Whether the root in this folder lives; an error says why not.
+pub(super) fn outcome(folder: &Path) -> io::Result<()> {
+    match Made::read(folder) {
+        Some(Made::Failed(why)) => Err(io::Error::other(why)),
+        Some(made) if made.living().is_some() => Ok(()),
+        Some(_) | None => Err(io::Error::other("the process that was to make a root was killed")),
+    }
+}
+
+/// Whether a root of this worker could not be made since it was cleaned last.
+pub(crate) fn has_failed(roots: &Roots) -> bool {
+    let failed = |token: &u64| matches!(Made::read(&folder_of(&roots.lease(*token))), Some(Made::Failed(_)));
+    roots.epochs().unwrap_or_default().iter().any(failed)
+}
+
+/// Ends and removes the roots of a worker that has no job: it is retired, or its agent stops.
+pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
+    let tokens: Vec<Lease> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
+    for token in &tokens {
+        if supervisor::is_prepared(token)? {
+            return Ok(());
+        }
+    }
+    for token in tokens.iter().filter(|token| folder_of(token).exists()) {
+        discard(token)?;
+        // Only what is empty: it may be a lease's, whose first command is on its way.
+        let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
+    }
+    Ok(())
+}
+
+/// Kills all of a root that no job has, and sets its folder aside.
+fn discard(token: &Lease) -> io::Result<()> {
+    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+    if let Some(group) = token.group() {
+        let began = std::time::Instant::now();
+        for part in [ROOT, "job"].map(|name| group.child(name)) {
+            while part.populated()? || part.remove().is_err() {
+                part.kill(true)?;
+                if began.elapsed() > PATIENCE {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "a root that no job has had does not end"));
+                }
+                std::thread::sleep(PATIENCE / 5000);
+            }
+        }
+    }
+    store::discard(&folder_of(token), token.roots())
+}
+
+fn folder_of(token: &Lease) -> PathBuf {
+    token.folder().join(ROOT)
+}

@@ -1,0 +1,312 @@
+//! A snapshot of a system's files: of the host's own, or of a folder.
+//!
+//! An overlay over files that change shows a mixture of old and new. And the root of a fresh root may read all of its template, so that
+//! of the host has only what every user may read.
+//!
+//! | of the host | is |
+//! |---|---|
+//! | what packages own outside of /etc, /opt, /var and /usr/local; large programs and archives | hard links: updates replace these |
+//! | all else in /etc, /opt and /usr | copied: people edit it in place, and may close it and write a password there |
+//! | /var | folders, and the package managers' files |
+//! | /home, /root, /srv, other mounts | empty |
+//!
+//! Invariants
+//! * No link is followed, and a file is judged by what was opened: the owner of a folder may swap what is in it.
+//!
+//! Never here: when a snapshot is made.
+
+use std::ffi::{CStr, OsStr};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
+
+use crate::os::{open, packages};
+use crate::processes::{Control, StepError};
+
+/// At the host's top: what is taken, and what is there but empty.
+const TAKEN: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
+const EMPTY: [&str; 6] = ["boot", "home", "media", "mnt", "root", "srv"];
+/// What of /var installing a package takes. The rest is the host's own data, and may be huge.
+const OF_VAR: [&str; 16] = [
+    "cache/debconf",
+    "lib/alternatives",
+    "lib/apt",
+    "lib/dnf",
+    "lib/dpkg",
+    "lib/gems",
+    "lib/ghc",
+    "lib/locales",
+    "lib/pacman",
+    "lib/pam",
+    "lib/rpm",
+    "lib/sgml-base",
+    "lib/systemd/deb-systemd-helper-enabled",
+    "lib/texmf",
+    "lib/ucf",
+    "lib/xml-core",
+];
+/// Files that change by themselves, and are no reason for a new snapshot.
+const RESTLESS: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
+/// Closed files that `su` and `sudo` need. They are written anew.
+const REWRITTEN: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
+/// What programs, libraries and archives begin with.
+const MAGIC: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
+const LARGE: i64 = 1 << 20;
+/// Folders within each other, of which each is open twice.
+const DEPTH: usize = 200;
+
+/// A system to look at.
+pub(super) struct System {
+    top: PathBuf,
+    /// What its packages own, if it is a host.
+    host: Option<packages::Owned>,
+    /// Folders that are left out, by device and inode: the agent's own.
+    spared: Vec<(u64, u64)>,
+}
+
+/// What a walk has seen.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// Changes with what a job would notice; of a host only in /etc, /usr and near the top of /opt, where no service writes.
+    pub(super) fingerprint: u64,
+    /// What of a host was left out since it is closed to others.
+    pub(super) closed: Vec<PathBuf>,
+}
+
+impl System {
+    pub(super) fn host(top: &Path, spared: &[&Path]) -> Self {
+        let spared = spared.iter().filter_map(|folder| fs::metadata(folder).ok());
+        let spared = spared.map(|folder| (folder.dev(), folder.ino())).collect();
+        Self { top: top.to_owned(), host: Some(packages::Owned::read(top)), spared }
+    }
+
+    pub(super) fn folder(top: &Path) -> Self {
+        Self { top: top.to_owned(), host: None, spared: Vec::new() }
+    }
+
+    /// Looks at all of it; with a folder that is not there yet, makes the snapshot in that.
+    pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<Seen, StepError> {
+        let from = folder(CWD, &self.top)?;
+        let to = into.map(|into| fs::create_dir(into).and_then(|()| folder(CWD, into))).transpose()?;
+        let mut walk = Walk { system: self, control, seen: Seen::default() };
+        walk.folder((&from, to.as_ref()), Path::new(""))?;
+        if let (Some(into), Some(_)) = (into, &self.host) {
+            rewrite_closed(into)?;
+        }
+        Ok(walk.seen)
+    }
+}
+
+struct Walk<'a> {
+    system: &'a System,
+    control: &'a Control,
+    seen: Seen,
+}
+
+/// A folder of the system, and that of the snapshot if one is made.
+type Folders<'a> = (&'a OwnedFd, Option<&'a OwnedFd>);
+
+impl Walk<'_> {
+    fn folder(&mut self, (from, to): Folders<'_>, path: &Path) -> Result<(), StepError> {
+        self.control.check()?;
+        let device = rustix::fs::fstat(from).map_err(io::Error::from)?.st_dev;
+        for entry in rustix::fs::Dir::read_from(from).map_err(io::Error::from)? {
+            let entry = entry.map_err(io::Error::from)?;
+            let (name, path) = (entry.file_name(), path.join(OsStr::from_bytes(entry.file_name().to_bytes())));
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+            match self.entry((from, to), name, &path, device) {
+                // It went while the folder was read.
+                Err(StepError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(StepError::Io(error)) if error.raw_os_error().is_some() => {
+                    let path = self.system.top.join(path);
+                    return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())).into());
+                }
+                done => done?,
+            }
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, (from, to): Folders<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
+        let found = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from)?;
+        let kind = FileType::from_raw_mode(found.st_mode);
+        if !self.is_taken(path, kind) || self.system.spared.contains(&(found.st_dev, found.st_ino)) {
+            return Ok(());
+        }
+        match kind {
+            FileType::Directory => {
+                self.note(path, &found);
+                let made = |to: &OwnedFd| {
+                    rustix::fs::mkdirat(to, name, Mode::RWXU)?;
+                    folder(to, name)
+                };
+                let to = to.map(made).transpose()?;
+                if self.is_entered(path, found.st_dev == device) {
+                    let inner = folder(from, name)?;
+                    if self.is_open(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
+                        self.folder((&inner, to.as_ref()), path)?;
+                    } else {
+                        self.seen.closed.push(path.to_owned());
+                    }
+                }
+                Ok(to.map_or(Ok(()), |to| make_like(&to, &found))?)
+            }
+            FileType::Symlink => {
+                self.note(path, &found);
+                let Some(to) = to else { return Ok(()) };
+                let (user, group) = (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid));
+                let linked = rustix::fs::readlinkat(from, name, Vec::new())
+                    .and_then(|target| rustix::fs::symlinkat(target, to, name))
+                    .and_then(|()| rustix::fs::chownat(to, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW));
+                Ok(linked.map_err(io::Error::from)?)
+            }
+            FileType::RegularFile if to.is_none() && self.is_open(found.st_mode, 0o004) => {
+                self.note(path, &found);
+                Ok(())
+            }
+            FileType::RegularFile => Ok(self.file((from, to), name, path)?),
+            _ => Ok(()),
+        }
+    }
+
+    fn file(&mut self, (from, to): Folders<'_>, name: &CStr, path: &Path) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::openat(from, name, flags, Mode::empty())?);
+        let found = rustix::fs::fstat(&file)?;
+        let is_binary = || {
+            let mut first = [0; 4];
+            file.read_exact_at(&mut first, 0).is_ok() && MAGIC.contains(&&first)
+        };
+        let is_edited = ["etc", "opt", "var", "usr/local"].iter().any(|top| path.starts_with(top));
+        let is_packaged = self.system.host.as_ref().is_none_or(|owned| !is_edited && owned.has(path));
+        // Some programs, such as `sudo` of Red Hat, can be run and not read.
+        let is_open = self.is_open(found.st_mode, 0o004) || (is_packaged && found.st_mode & 0o111 != 0 && is_binary());
+        if !is_open || FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
+            self.seen.closed.push(path.to_owned());
+            return Ok(());
+        }
+        self.note(path, &found);
+        let Some(to) = to else { return Ok(()) };
+        if is_packaged || (found.st_size >= LARGE && is_binary()) {
+            match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
+                // On another file system, or immutable.
+                Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
+                linked => return Ok(linked?),
+            }
+        }
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let mut copy = File::from(rustix::fs::openat(to, name, flags, Mode::RUSR)?);
+        io::copy(&mut &file, &mut copy)?;
+        let copy = OwnedFd::from(copy);
+        make_like(&copy, &found)?;
+        let mut rights = [0; 64];
+        if let Ok(length) = rustix::fs::fgetxattr(&file, c"security.capability", &mut rights) {
+            let _ = rustix::fs::fsetxattr(&copy, c"security.capability", &rights[..length], XattrFlags::empty());
+        }
+        Ok(())
+    }
+
+    fn is_open(&self, mode: u32, to_others: u32) -> bool {
+        self.system.host.is_none() || mode & to_others == to_others
+    }
+
+    fn is_taken(&self, path: &Path, kind: FileType) -> bool {
+        let Some(owned) = &self.system.host else { return true };
+        match path.strip_prefix("var") {
+            Ok(below) if OF_VAR.iter().any(|taken| below.starts_with(taken)) => true,
+            Ok(_) if kind == FileType::RegularFile => false,
+            Ok(below) => below.iter().count() <= 2 || owned.has(path),
+            Err(_) => TAKEN.iter().chain(&EMPTY).any(|top| path.starts_with(top)),
+        }
+    }
+
+    /// `is_here`: it is on the file system of the folder above.
+    fn is_entered(&self, path: &Path, is_here: bool) -> bool {
+        let is_any = |folders: &[&str]| self.system.host.is_some() && folders.iter().any(|it| path == Path::new(it));
+        let is_system = is_any(&TAKEN) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
+        (is_here || is_system) && !is_any(&EMPTY) && path.iter().count() < DEPTH
+    }
+
+    fn note(&mut self, path: &Path, found: &Stat) {
+        let is_restless = path.iter().any(|part| RESTLESS.iter().any(|restless| part == *restless));
+        let is_deep = path.starts_with("opt") && path.iter().count() > 3;
+        if self.system.host.is_some() && (is_restless || is_deep || path.starts_with("var")) {
+            return;
+        }
+        // Not the time of the inode's last change, which a new hard link sets.
+        let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+        let is_dated = !(is_folder || (self.system.host.is_some() && path.starts_with("opt")));
+        let content = is_dated.then_some((found.st_size, found.st_mtime, found.st_mtime_nsec));
+        let mut hasher = std::hash::DefaultHasher::new();
+        std::hash::Hash::hash(&(path, found.st_mode, found.st_uid, found.st_gid, content), &mut hasher);
+        // In whichever order the entries come.
+        self.seen.fingerprint = self.seen.fingerprint.wrapping_add(std::hash::Hasher::finish(&hasher));
+    }
+}
+
+fn folder(above: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+    crate::folders::caches::open(above, name)
+}
+
+/// Gives a file or folder the owner, mode and time of another.
+fn make_like(made: &OwnedFd, found: &Stat) -> io::Result<()> {
+    fchown(made, Some(found.st_uid), Some(found.st_gid))?;
+    rustix::fs::fchmod(made, Mode::from_raw_mode(found.st_mode))?;
+    let time = Timespec { tv_sec: found.st_mtime, tv_nsec: found.st_mtime_nsec.try_into().unwrap_or(0) };
+    Ok(rustix::fs::futimens(made, &Timestamps { last_access: time, last_modification: time })?)
+}
+
+/// Writes what `su`, `sudo` and `useradd` need, without anybody's password or rights.
+fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
+    let Some(etc) = open::open_folder(&snapshot.join("etc"), true)? else { return Ok(()) };
+    let etc = PathBuf::from(open::proc_path(etc.as_fd()));
+    let table = |name: &str| fs::read_to_string(etc.join(name)).unwrap_or_default();
+    let lines = |name: &str, rest: &str| -> String {
+        table(name).lines().filter_map(|line| line.split_once(':')).map(|(who, _)| format!("{who}:{rest}\n")).collect()
+    };
+    let shadow = table("group").lines().find_map(|line| line.strip_prefix("shadow:")?.split(':').nth(1)?.parse().ok());
+    let sudoers =
+        "root ALL=(ALL:ALL) ALL\n%sudo ALL=(ALL:ALL) ALL\n%wheel ALL=(ALL:ALL) ALL\n#includedir /etc/sudoers.d\n";
+    let mut files =
+        vec![("shadow", lines("passwd", "*:19000:0:99999:7:::"), shadow), ("gshadow", lines("group", "*::"), shadow)];
+    // Else the package would find another's file in the place of its own, and ask.
+    files.extend(etc.join("sudoers.d").exists().then(|| ("sudoers", sudoers.to_owned(), None)));
+    for (name, text, group) in files.into_iter().filter(|(name, ..)| etc.join(name).symlink_metadata().is_err()) {
+        let mode = if name == "sudoers" { 0o440 } else { 0o640 };
+        let mut file = File::options().write(true).create_new(true).mode(mode).open(etc.join(name))?;
+        file.write_all(text.as_bytes())?;
+        fchown(&file, None, group)?;
+        rustix::fs::fchmod(&file, Mode::from_raw_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// Takes out of a snapshot what the host has closed since. Jobs go on getting it until a new one is complete, which may be never.
+pub(super) fn withdraw(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
+    for path in closed.iter().filter(|path| !REWRITTEN.iter().any(|rewritten| *path == Path::new(rewritten))) {
+        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { continue };
+        let Ok(Some(above)) = open::open_folder(&snapshot.join(above), true) else { continue };
+        let there = Path::new(&open::proc_path(above.as_fd())).join(name);
+        let inside = match there.symlink_metadata() {
+            Ok(found) if found.is_dir() => fs::read_dir(&there)?.flatten().map(|entry| entry.path()).collect(),
+            Ok(_) => vec![there],
+            Err(_) => Vec::new(),
+        };
+        for entry in inside {
+            tracing::info!(path = %path.display(), "taken out of a template: the host has closed it");
+            if entry.symlink_metadata()?.is_dir() { fs::remove_dir_all(entry) } else { fs::remove_file(entry) }?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

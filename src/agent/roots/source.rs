@@ -1,0 +1,124 @@
+//! What `root.from` names on this host: the host's system, a folder, an archive or an image; and how it becomes a template's base.
+//!
+//! Every kind ends as a folder beside the agent's state. So a source may lie on any file system, and may be replaced while jobs run.
+//!
+//! Never here: `fetch` and `prepare`, see `builder`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use remuda_wire::convert::root::HOST;
+
+use super::snapshot::{self, System};
+use super::store;
+use crate::host::Host;
+use crate::os::packages;
+use crate::processes::{Control, StepError};
+use crate::sandbox::root::BASE;
+
+/// Between two looks at whether the package manager is done.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// A source that is there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Source {
+    Host,
+    Folder(PathBuf),
+    File(PathBuf),
+}
+
+impl Source {
+    /// The source of `root.from`; an error says why it can be none.
+    pub(super) fn at(from: &str, host: &Host) -> io::Result<Self> {
+        if from == HOST {
+            return Ok(Self::Host);
+        }
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("root.from: {from}: {error}"));
+        let path = fs::canonicalize(from).map_err(named)?;
+        if !path.is_dir() {
+            return Ok(Self::File(path));
+        }
+        refuse_own("root.from", &path, host)?;
+        Ok(Self::Folder(path))
+    }
+
+    /// What changes with a source as it mostly does, and takes no time to find out.
+    pub(super) fn stamp(from: &str) -> String {
+        if from == HOST {
+            return packages::stamp(Path::new("/"));
+        }
+        let Ok(found) = fs::metadata(from) else { return String::new() };
+        let packages = packages::stamp(Path::new(from));
+        format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
+    }
+
+    /// What changes with all that counts of it. With a folder that is not there yet, a snapshot is made in that; not of a file.
+    pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &Control) -> Result<String, StepError> {
+        let templates = store::folder(host)?;
+        let top = match self {
+            Self::File(file) => return Ok(Self::stamp(&file.to_string_lossy())),
+            Self::Folder(folder) => folder,
+            Self::Host => Path::new("/"),
+        };
+        loop {
+            // Half of an installation makes the job's own fail.
+            while into.is_some() && packages::are_changing(top) {
+                control.pause(LOOK)?;
+            }
+            let before = packages::stamp(top);
+            let system =
+                if *self == Self::Host { System::host(top, &[host.state(), &templates]) } else { System::folder(top) };
+            let seen = system.walk(into, control)?;
+            for template in store::all(&templates).iter().filter(|template| template.is_of_host) {
+                snapshot::withdraw(&template.folder.join(BASE), &seen.closed)?;
+            }
+            match into {
+                Some(into) if packages::are_changing(top) || packages::stamp(top) != before => {
+                    fs::remove_dir_all(into)?
+                }
+                _ => return Ok(format!("{:x} {before}", seen.fingerprint)),
+            }
+        }
+    }
+}
+
+/// Refuses a folder that has the agent's own in it or lies in that, under whichever name: `/` is one.
+pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let holds = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
+    if holds(folder, host.state()) || holds(host.state(), folder) {
+        let words =
+            format!("{setting}: {} holds the agent's state_dir or lies in it, with its secrets", folder.display());
+        return Err(io::Error::other(words));
+    }
+    Ok(())
+}
+
+/// The command that unpacks an archive or an image into a folder.
+pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
+    let has = |at: u64, magic: &[u8; 4]| {
+        let mut found = [0; 4];
+        io::Result::Ok(File::open(file)?.read_exact_at(&mut found, at).is_ok() && found == *magic)
+    };
+    let is_image = has(0, b"hsqs")? || has(1024, b"\xe2\xe1\xf5\xe0")?;
+    let image = r#"mkdir "$2.image" && mount -n -o loop,ro,nodev,nosuid "$1" "$2.image" && cp -a "$2.image/." "$2""#;
+    let archive =
+        r#"tar --extract --numeric-owner --same-permissions --xattrs-include=security.capability -f "$1" -C "$2""#;
+    let words = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
+    let paths = [file, into].map(|path| path.to_string_lossy().into_owned());
+    Ok(words.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
+}
+
+/// Refuses a base that is no system's `/`, and says what it mostly is instead.
+pub(super) fn check_base(base: &Path, from: &str) -> io::Result<()> {
+    let has = |names: &[&str]| names.iter().any(|name| base.join(name).symlink_metadata().is_ok());
+    let why = match () {
+        () if has(&["bin", "usr", "sbin", "nix"]) => return Ok(()),
+        () if has(&["manifest.json", "oci-layout"]) => "has layers, as `docker save` writes them: use `docker export`",
+        () => "has no bin or usr at its top, so it is no root file system",
+    };
+    Err(io::Error::other(format!("root.from: {from} {why}")))
+}

@@ -1,0 +1,199 @@
+//! Templates on disk, and which of them a pool's jobs get.
+//!
+//! ```text
+//!   templates/<key>-<time>/{base, prepared, template.json, used}      key: a digest of `from`, `fetch` and `prepare`
+//!             <key>-new/                                              while it is made, under <key>.lock
+//!   workers/<pool>._root/kept/{root.json, <template>}                 the pool's current one, with the settings that go with it
+//! ```
+//!
+//! Whoever needs a template has a hard link to its file `used`: a pool, and each root. So no count can be wrong after a crash, and
+//! several agents may share the folder, as those of `remuda dev` do.
+//!
+//! Invariants
+//! * A template has its name only once all of it is on the disk.
+//! * Only root may enter the folder: templates have setuid programs, which the host's updates do not reach.
+//!
+//! Never here: what is in a template.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use prost::Message as _;
+use remuda_wire::v1::RootSettings;
+use serde::{Deserialize, Serialize};
+
+use crate::failpoint;
+use crate::host::{Host, Roots};
+use crate::os::record;
+
+/// In the agent's state.
+pub(super) const TEMPLATES: &str = "templates";
+const RECORD: &str = "template.json";
+const USED: &str = "used";
+/// In the builder's `kept`.
+const CURRENT: &str = "root.json";
+
+/// A template that is complete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Template {
+    pub(super) folder: PathBuf,
+    pub(super) made: SystemTime,
+    /// What its source was then (see `source::fingerprint`).
+    pub(super) fingerprint: String,
+    pub(super) is_of_host: bool,
+    /// Of `prepare`: how long it took, and the first of the ids that own what it has left.
+    pub(super) prepared: Option<(Duration, u32)>,
+}
+
+/// What the jobs of a pool get: both have worked together.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Current {
+    pub(crate) settings: RootSettings,
+    pub(super) template: Template,
+}
+
+/// The folder of all templates.
+pub(super) fn folder(host: &Host) -> io::Result<PathBuf> {
+    let folder = host.state().join(TEMPLATES);
+    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+    fs::canonicalize(folder)
+}
+
+/// What all templates of these settings begin their names with.
+pub(super) fn key(settings: &RootSettings) -> String {
+    let made_of = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
+    blake3::hash(made_of.to_string().as_bytes()).to_hex()[..16].to_owned()
+}
+
+/// The right to make and to remove templates with this key; none while another has it.
+pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<File>> {
+    let lock = File::options().append(true).create(true).open(folder.join(format!("{key}.lock")))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(Some(lock)),
+        Err(fs::TryLockError::WouldBlock) => Ok(None),
+        Err(fs::TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Where the next template with this key is made.
+pub(super) fn unfinished(folder: &Path, key: &str) -> PathBuf {
+    folder.join(format!("{key}-new"))
+}
+
+/// All that are complete.
+pub(super) fn all(folder: &Path) -> Vec<Template> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let folders = entries.map(|entry| entry.path()).filter(|folder| !folder.to_string_lossy().ends_with("-new"));
+    folders.filter_map(|folder| Template::at(&folder)).collect()
+}
+
+/// The one with this key that was made last.
+pub(super) fn newest(folder: &Path, key: &str) -> Option<Template> {
+    all(folder).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
+}
+
+fn key_of(template: &Path) -> String {
+    let name = template.file_name().unwrap_or_default().to_string_lossy();
+    name.split('-').next().unwrap_or_default().to_owned()
+}
+
+impl Template {
+    fn at(folder: &Path) -> Option<Self> {
+        let template: Self = record::read(&folder.join(RECORD)).ok().flatten()?;
+        Some(Self { folder: folder.to_owned(), ..template })
+    }
+
+    /// Gives one that is unfinished its name.
+    pub(super) fn complete(self) -> io::Result<Self> {
+        record::write(&self.folder.join(RECORD), &self)?;
+        // `prepare` has written without any sync.
+        rustix::fs::syncfs(File::open(&self.folder)?)?;
+        failpoint::hit("agent.template.before_rename");
+        let since = self.made.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let folder = self.folder.with_file_name(format!("{}-{}", key_of(&self.folder), since.as_millis()));
+        fs::rename(&self.folder, &folder)?;
+        File::open(folder.parent().unwrap_or(&folder))?.sync_all()?;
+        Ok(Self { folder, ..self })
+    }
+}
+
+/// Makes the folder of a template, which is empty.
+pub(super) fn begin(template: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(template)?;
+    record::private(&template.join(USED)).map(drop)
+}
+
+/// Keeps a template for as long as there is this file.
+pub(super) fn hold(template: &Path, file: &Path) -> io::Result<()> {
+    match fs::hard_link(template.join(USED), file) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Puts a folder where it is deleted beside later jobs.
+pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
+    let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
+    let closed = fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    match closed.and_then(|()| fs::rename(folder, aside)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Discards the templates that nobody holds or makes. Says whether there were any.
+pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
+    let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES)) else { return Ok(false) };
+    let mut has_discarded = false;
+    for template in fs::read_dir(&folder)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
+        let is_unused = || !fs::metadata(template.join(USED)).is_ok_and(|used| used.nlink() > 1);
+        if is_unused()
+            && let Some(_lock) = try_lock(&folder, &key_of(&template))?
+            && is_unused()
+            // Any worker's `aside` will do.
+            && let Some(worker) = host.others("")?.first()
+        {
+            tracing::info!(template = %template.display(), "deleting a template that nothing uses");
+            discard(&template, worker)?;
+            has_discarded = true;
+        }
+    }
+    Ok(has_discarded)
+}
+
+impl Current {
+    /// That of the pool with this builder.
+    pub(super) fn load(builder: &Roots) -> Option<Self> {
+        let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT)).ok().flatten()?;
+        Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::at(&folder)? })
+    }
+
+    pub(super) fn save(&self, builder: &Roots) -> io::Result<()> {
+        let folder = &self.template.folder;
+        let held = builder.kept().join(folder.file_name().unwrap_or_default());
+        hold(folder, &held)?;
+        record::write(&builder.kept().join(CURRENT), &(self.settings.encode_to_vec(), folder))?;
+        let_go(&builder.kept(), Some(&held))
+    }
+
+    /// Leaves the pool whose builder has this `kept` without one.
+    pub(super) fn remove(kept: &Path) -> io::Result<()> {
+        match fs::remove_file(kept.join(CURRENT)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => let_go(kept, None),
+        }
+    }
+}
+
+/// Removes a builder's holds on templates, but for one.
+fn let_go(kept: &Path, but: Option<&Path>) -> io::Result<()> {
+    let files = fs::read_dir(kept)?.flatten().map(|entry| entry.path());
+    let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != but;
+    files.filter(is_hold).try_for_each(fs::remove_file)
+}

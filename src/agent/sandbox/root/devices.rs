@@ -1,0 +1,112 @@
+//! The devices of a root: those of the host that a job without a root could open, with the same access.
+//!
+//! Nodes belong to the host's root, who is nobody in there, so that a job cannot widen its access. It cannot make any itself.
+//!
+//! Never here: what is mounted in /dev, see `first`.
+
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::fs::{CWD, FileType, Mode};
+use serde::{Deserialize, Serialize};
+
+/// Links that every /dev has.
+const LINKS: [(&str, &str); 5] = [
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+    ("ptmx", "pts/ptmx"),
+];
+/// What a root has of its own.
+const OWN: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
+/// Folders within each other, as in `bus/usb/001`.
+const DEPTH: u32 = 4;
+
+/// A node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Device {
+    /// Below /dev.
+    path: PathBuf,
+    is_block: bool,
+    number: u64,
+    /// Reading and writing, as the last digit of a mode.
+    access: u32,
+}
+
+impl Device {
+    /// Those in a host's /dev that are open to everybody or to one of these groups, sorted.
+    pub(crate) fn open_to(dev: &Path, groups: &[u32]) -> Vec<Self> {
+        let (mut found, mut folders) = (Vec::new(), vec![(PathBuf::new(), DEPTH)]);
+        while let Some((folder, depth)) = folders.pop() {
+            for entry in fs::read_dir(dev.join(&folder)).into_iter().flatten().flatten() {
+                let path = folder.join(entry.file_name());
+                let is_own = OWN.iter().any(|own| path == Path::new(own));
+                let Some(node) = entry.metadata().ok().filter(|_| !is_own) else { continue };
+                let access = (if groups.contains(&node.gid()) { node.mode() >> 3 } else { node.mode() }) & 0o7;
+                let kind = node.file_type();
+                if kind.is_dir() && access & 0o1 != 0 && depth > 0 {
+                    folders.push((path, depth - 1));
+                } else if (kind.is_char_device() || kind.is_block_device()) && access & 0o6 != 0 {
+                    found.push(Self {
+                        path,
+                        is_block: kind.is_block_device(),
+                        number: node.rdev(),
+                        access: access & 0o6,
+                    });
+                }
+            }
+        }
+        found.sort();
+        found
+    }
+}
+
+/// Fills an empty /dev, whose folders and links belong to this id.
+pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
+    let give = |path: &Path| lchown(path, Some(owner), Some(owner));
+    give(dev)?;
+    for device in devices {
+        let path = dev.join(&device.path);
+        fs::create_dir_all(path.parent().unwrap_or(dev))?;
+        device.path.ancestors().skip(1).try_for_each(|folder| give(&dev.join(folder)))?;
+        let kind = if device.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
+        node(&path, kind, device.number, device.access * 0o111)?;
+    }
+    for (name, target) in LINKS {
+        symlink(target, dev.join(name))?;
+        give(&dev.join(name))?;
+    }
+    Ok(())
+}
+
+/// Makes a node with this mode, whatever the umask.
+pub(super) fn node(path: &Path, kind: FileType, number: u64, mode: u32) -> io::Result<()> {
+    rustix::fs::mknodat(CWD, path, kind, Mode::empty(), number)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_root_has_the_devices_of_a_plain_job_with_the_same_access() {
+        let (host, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::create_dir(host.path().join("dri")).unwrap();
+        let nodes =
+            [("null", 0o666, 0), ("kmsg", 0o644, 0), ("kvm", 0o660, 7), ("vda", 0o660, 6), ("dri/card", 0o640, 7)];
+        for (name, mode, group) in nodes {
+            let path = host.path().join(name);
+            if node(&path, FileType::CharacterDevice, rustix::fs::makedev(1, 3), mode).is_err() {
+                return crate::host::trial::skip("no right to make devices");
+            }
+            lchown(&path, None, Some(group)).unwrap();
+        }
+        fill(root.path(), &Device::open_to(host.path(), &[7]), 5000).unwrap();
+        let found = nodes
+            .map(|(name, ..)| fs::metadata(root.path().join(name)).ok().map(|node| (node.mode() & 0o777, node.uid())));
+        assert_eq!(found, [Some((0o666, 0)), Some((0o444, 0)), Some((0o666, 0)), None, Some((0o444, 0))]);
+    }
+}

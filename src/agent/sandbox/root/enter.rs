@@ -1,0 +1,171 @@
+//! The way of a command into its lease's root.
+//!
+//! ```text
+//!   supervisor: waits for the maker ──> once for the lease: /work, and HOME with its caches ──> init in the root's pid namespace
+//!   init: enters the job's group and all other namespaces ──> becomes root in there ──> job
+//! ```
+//!
+//! The lease's folders come last since a root may be older than its lease, and the caches in them go by the job's key.
+//!
+//! Invariants
+//! * No process in the root can look into one that is on its way in.
+//! * Only before the lease's first command is anything done in the root with the host's rights.
+//!
+//! Never here: what happens to a job that runs, see `sandbox::init`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags};
+use rustix::mount::{MountAttrFlags, UnmountFlags};
+use rustix::process::{DumpableBehavior, Pid, PidfdFlags, Resource};
+use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
+use serde::{Deserialize, Serialize};
+
+use super::layers::{overlay, place, tree};
+use super::{HOME, LOCK, Made, OUTCOME_APART, RootSpec, Tried as _, WORK, ids};
+use crate::os::cgroup::Cgroup;
+use crate::os::process::Id;
+use crate::os::record;
+use crate::sandbox::{privileges, unshare};
+
+/// In a root's folder: it has the lease's folders.
+const GIVEN: &str = "given";
+/// Where the lease's folder is in the root for a moment, since an overlay takes its layers from one mount namespace.
+const LENT: &str = "/run/.remuda-lease";
+/// `DEVPTS_SUPER_MAGIC` of linux/magic.h.
+const DEVPTS: rustix::fs::FsWord = 0x1cd1;
+
+/// The root of a lease, and what of the lease is to be in it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RootPlace {
+    /// The root's folder and its group.
+    pub(crate) folder: PathBuf,
+    pub(crate) group: PathBuf,
+    pub(crate) spec: RootSpec,
+    /// The lease's folder, with `work` and `home` in it.
+    pub(crate) lease: PathBuf,
+    /// The file on the host in which the job may declare its worker unfit.
+    pub(crate) outcome: PathBuf,
+    /// Whether `home` has caches, and takes them back.
+    pub(crate) has_caches: bool,
+}
+
+impl RootPlace {
+    /// Waits until the root is made and has the lease's folders. Gives its first process.
+    pub(crate) fn ready(&self) -> io::Result<Id> {
+        let lock = File::open(self.folder.join(LOCK))?;
+        rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
+        let first = match Made::read(&self.folder) {
+            Some(Made::Failed(why)) => return Err(io::Error::other(why)),
+            Some(made) => made.living().ok_or_else(|| io::Error::other("the lease's root has ended"))?,
+            None => return Err(io::Error::other("the lease's root was not completed")),
+        };
+        if !self.folder.join(GIVEN).try_exists()? {
+            // A thread of its own, which takes the root's mounts along when it ends.
+            let given = std::thread::scope(|scope| scope.spawn(|| self.give_folders(first)).join());
+            given.unwrap_or_else(|_| Err(io::Error::other("the thread that was to mount has failed")))?;
+            crate::failpoint::hit("agent.root.after_folders");
+            record::private(&self.folder.join(GIVEN))?;
+        }
+        Ok(first)
+    }
+
+    fn give_folders(&self, first: Id) -> io::Result<()> {
+        let ids = Some(self.spec.ids);
+        let is_apart = self.spec.size_bytes > 0;
+        if is_apart {
+            File::create(&self.outcome)?;
+            chown(&self.outcome, ids, ids)?;
+        }
+        let work = tree(&if is_apart { self.outcome.clone() } else { self.lease.join("work") }, false)?;
+        crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
+        let lease = self.has_caches.then(|| tree(&self.lease, false)).transpose()?;
+        let mounts = File::open(format!("/proc/{}/ns/mnt", first.pid))?;
+        unshare(UnshareFlags::FS)?;
+        rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
+        // Its file systems take no files of the host's root.
+        let as_job = |make: &dyn Fn() -> io::Result<()>| {
+            let (user, group) = (rustix::fs::Uid::from_raw(self.spec.ids), rustix::fs::Gid::from_raw(self.spec.ids));
+            rustix::thread::set_thread_res_gid(None, group, None)?;
+            rustix::thread::set_thread_res_uid(None, user, None)?;
+            let made = make();
+            rustix::thread::set_thread_res_uid(None, rustix::fs::Uid::ROOT, None)?;
+            rustix::thread::set_thread_res_gid(None, rustix::fs::Gid::ROOT, None)?;
+            made
+        };
+        if is_apart {
+            as_job(&|| File::create(OUTCOME_APART).map(drop))?;
+        }
+        place(&work, if is_apart { OUTCOME_APART } else { WORK }).tried(WORK)?;
+        let Some(lease) = lease else { return Ok(()) };
+        as_job(&|| fs::create_dir(LENT))?;
+        place(&lease, LENT)?;
+        let home = self.cover_home().tried(HOME);
+        rustix::mount::unmount(LENT, UnmountFlags::DETACH)?;
+        home.and(as_job(&|| fs::remove_dir(LENT)))
+    }
+
+    /// Lays the lease's `home` over the root's, which may have tools of the template in it.
+    fn cover_home(&self) -> io::Result<()> {
+        let mut below: Vec<_> =
+            self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME)).collect();
+        below.sort();
+        let below = below.into_iter().map(|point| Ok((point, tree(point, true)?))).collect::<io::Result<Vec<_>>>()?;
+        let work = format!("{LENT}/overlay-{}", std::process::id());
+        fs::create_dir(&work)?;
+        // Whole files, since caches outlive the template.
+        let options = "redirect_dir=on,metacopy=off,index=off,volatile";
+        overlay(HOME, &format!("lowerdir={HOME},upperdir={LENT}/home,workdir={work},{options}"))?;
+        below.iter().try_for_each(|(point, mount)| place(mount, point))
+    }
+
+    /// Opens the master of a new terminal of the root's own: one of the host's would have no name in there.
+    pub(crate) fn open_terminal(first: Id) -> io::Result<OwnedFd> {
+        let root =
+            rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS);
+        let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).tried("/dev/pts")?;
+        // The job may have mounted anything there.
+        if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS {
+            return Err(io::Error::other("/dev/pts has no terminals"));
+        }
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(crate::os::open::proc_path(handle.as_fd()), flags, Mode::empty())?)
+    }
+
+    /// Puts this process, and so what it starts, under the job's limits.
+    pub(crate) fn enter_group(&self) -> io::Result<()> {
+        let job = Cgroup::at(self.group.join("job"));
+        // The job may have moved all processes elsewhere, and removed it.
+        job.child("init").create().and_then(|()| job.child("init").enter()).tried("cgroup")?;
+        privileges::allow_many_files();
+        set_limits(&job, self.spec.processes)
+    }
+
+    /// Takes this process, which is in the root's pid namespace, into the others, as their root.
+    pub(crate) fn enter(&self) -> io::Result<()> {
+        use ThreadNameSpaceType as Kind;
+        let hide = || rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
+        let mut all = Kind::USER | Kind::MOUNT | Kind::INTER_PROCESS_COMMUNICATION;
+        all |= Kind::HOST_NAME_AND_NIS_DOMAIN_NAME | Kind::CONTROL_GROUP;
+        all.set(Kind::NETWORK, self.spec.network.is_own);
+        hide()?;
+        let first = rustix::process::pidfd_open(Pid::INIT, PidfdFlags::empty())?;
+        rustix::thread::move_into_thread_name_spaces(first.as_fd(), all).tried("enter the root")?;
+        ids::become_root()?;
+        // A change of user sets it as the host's settings say.
+        Ok(hide()?)
+    }
+}
+
+/// Sets the limits of a process in a root, whose job has this group.
+pub(super) fn set_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
+    rustix::process::umask(privileges::UMASK);
+    privileges::forbid_cores()?;
+    // That one counts for each user, and start scripts fail that try to raise it.
+    if Path::exists(&job.path().join("pids.max")) { Ok(()) } else { privileges::set_limit(Resource::Nproc, processes) }
+}

@@ -1,0 +1,198 @@
+//! The mounts of a root that need the host's rights. The maker stages them side by side in its own mount namespace, and the first
+//! process puts them in their places.
+//!
+//! ```text
+//!   base, prepared   the template, with its owners mapped to the root's ids ─┐
+//!   disk             the root's folder, or a file system in a file there ────┴─> root: the overlay
+//!   0, 1, ...        one for each of `points`
+//! ```
+//!
+//! The kernel locks what is mounted here for the namespaces below: a job cannot make it writable, or look beneath it.
+//!
+//! Never here: paths in the template.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use rustix::fs::CWD;
+use rustix::io::Errno;
+use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
+
+use super::ids::Namespaces;
+use super::{BASE, PREPARED, RootSpec, Tried as _, WORK, devices};
+use crate::os::syscalls::mount_setattr;
+
+/// The overlay, among what is staged.
+pub(super) const OVERLAY: &str = "root";
+/// Folders of the template can be renamed, `chown` copies no data, and nothing is synced: no root outlives a crash.
+const OPTIONS: &str = "redirect_dir=on,metacopy=on,index=off,xino=auto,volatile";
+/// Plain folders with their modes. Container engines make overlays there, which an overlay does not carry.
+const PLAIN: [(&str, u32); 5] = [
+    ("/tmp", 0o1777),
+    ("/var/tmp", 0o1777),
+    ("/var/lib/docker", 0o711),
+    ("/var/lib/containerd", 0o711),
+    ("/var/lib/containers", 0o755),
+];
+
+/// What is mounted at a point.
+pub(super) enum Source {
+    /// A folder of the root's disk, with this mode.
+    Plain(u32),
+    Devices,
+    /// The host's /sys: one of its own goes with a network of its own.
+    Sys,
+    /// The host's folder of the same path. Owners are not mapped: the job's root must not read what only the host's may.
+    Shown,
+    Further,
+}
+
+/// The points in a root at which something staged is mounted, outer ones first.
+pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
+    let work = (spec.size_bytes > 0).then_some((WORK, 0o755));
+    let plain = PLAIN.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
+    let mut points: Vec<(PathBuf, Source)> = plain.chain([("/dev".into(), Source::Devices)]).collect();
+    points.extend((!spec.network.is_own).then(|| ("/sys".into(), Source::Sys)));
+    points.extend(spec.show.iter().map(|folder| (folder.clone(), Source::Shown)));
+    points.extend(spec.further.iter().map(|folder| (folder.clone(), Source::Further)));
+    points.sort_by(|(one, _), (other, _)| one.cmp(other));
+    points
+}
+
+/// Stages all of a root in the current folder, which is empty and below the root's `folder`.
+pub(super) fn stage(folder: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
+    mapped(&spec.template.join(BASE), BASE, user)?;
+    if let Some(owner) = spec.prepared_by {
+        mapped(&spec.template.join(PREPARED), PREPARED, &Namespaces::make(owner, spec.ids, false)?.user)?;
+    }
+    disk(folder, spec.size_bytes)?;
+    let own = |name: &str, mode: u32| {
+        fs::create_dir(name)?;
+        chown(name, Some(spec.ids), Some(spec.ids))?;
+        fs::set_permissions(name, fs::Permissions::from_mode(mode))
+    };
+    own(super::UPPER, 0o755)?;
+    ["disk/overlay", OVERLAY].into_iter().try_for_each(fs::create_dir)?;
+    let lower = if spec.prepared_by.is_some() { format!("{PREPARED}:{BASE}") } else { BASE.to_owned() };
+    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OPTIONS}", super::UPPER);
+    overlay(OVERLAY, &options).map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::INVAL) => unsupported("takes no overlay with mapped owners"),
+        Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
+        _ => crate::sandbox::trial::explained("overlay", &error),
+    })?;
+    let closed = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
+    for (number, (point, source)) in points(spec).into_iter().enumerate() {
+        let name = number.to_string();
+        let staged = match source {
+            Source::Plain(mode) => {
+                let plain = format!("disk/{}", point.to_string_lossy()[1..].replace('/', "-"));
+                own(&plain, mode).and_then(|()| bind(Path::new(&plain), &name, MountAttrFlags::empty(), false))
+            }
+            Source::Devices => fs::create_dir(&name).and_then(|()| {
+                rustix::mount::mount("tmpfs", &name, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")?;
+                devices::fill(Path::new(&name), &spec.devices, spec.ids)
+            }),
+            Source::Sys => bind(&point, &name, closed, false),
+            Source::Shown => bind(&point, &name, closed, true),
+            Source::Further => bind(&point, &name, MountAttrFlags::MOUNT_ATTR_NOSUID, true),
+        };
+        staged.tried(point.display())?;
+    }
+    Ok(())
+}
+
+pub(super) fn overlay(point: &str, options: &str) -> io::Result<()> {
+    let options = std::ffi::CString::new(options)?;
+    Ok(rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str())?)
+}
+
+/// A copy of what is at a path, in no place yet. `whole`: with the mounts below it.
+pub(super) fn tree(path: &Path, whole: bool) -> io::Result<OwnedFd> {
+    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    flags.set(OpenTreeFlags::AT_RECURSIVE, whole);
+    Ok(rustix::mount::open_tree(CWD, path, flags)?)
+}
+
+pub(super) fn place(tree: &OwnedFd, point: impl AsRef<Path>) -> io::Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    Ok(rustix::mount::move_mount(tree, c"", CWD, point.as_ref(), flags)?)
+}
+
+fn bind(folder: &Path, name: &str, flags: MountAttrFlags, whole: bool) -> io::Result<()> {
+    let tree = tree(&folder.join("."), whole)?;
+    mount_setattr(tree.as_fd(), flags | MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
+    fs::create_dir(name)?;
+    place(&tree, name)
+}
+
+/// Stages a layer whose owners appear as they would in this user namespace.
+fn mapped(layer: &Path, name: &str, user: &File) -> io::Result<()> {
+    let tree = tree(layer, false).tried(layer.display())?;
+    let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
+    mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::NOSYS | Errno::INVAL) => unsupported("cannot map owners of files"),
+        Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot map owners"),
+        _ => error,
+    })?;
+    fs::create_dir(name)?;
+    place(&tree, name)
+}
+
+/// The kernel says "invalid" both of what it is too old for and of a file system that lacks something.
+fn unsupported(what: &str) -> io::Error {
+    lacking(&rustix::system::uname().release().to_string_lossy(), what)
+}
+
+fn lacking(release: &str, what: &str) -> io::Error {
+    let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().unwrap_or(0));
+    let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    io::Error::other(if (major, minor) < (5, 19) {
+        format!("Linux {major}.{minor} {what}: a fresh root needs 5.19")
+    } else {
+        format!("the file system of state_dir {what}: put it on ext4, xfs or btrfs")
+    })
+}
+
+/// Stages the root's disk. One of a given size is a file system in a sparse file, which works on every host; project quotas would need
+/// a mount option that few have.
+fn disk(folder: &Path, size_bytes: u64) -> io::Result<()> {
+    fs::create_dir(folder.join("disk"))?;
+    if size_bytes == 0 {
+        return bind(&folder.join("disk"), "disk", MountAttrFlags::empty(), false);
+    }
+    let image = folder.join("disk/image");
+    File::create(&image)?.set_len(size_bytes).tried("root.size_bytes")?;
+    fs::create_dir("disk")?;
+    let format =
+        ["-qF", "-m0", "-T", "default", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init,nodiscard"];
+    let words = |words: &[&'static str]| words.iter().map(|word| OsStr::new(*word)).collect::<Vec<_>>();
+    run("mkfs.ext4", &[&words(&format)[..], &[image.as_os_str()]].concat())?;
+    let options = words(&["-n", "-t", "ext4", "-o", "loop,nodev,nobarrier,noinit_itable,discard"]);
+    run("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
+}
+
+fn run(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
+    let what = format!("root.size_bytes needs {program}");
+    let mut command = Command::new(program);
+    command.args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());
+    let ended = command.output().tried(&what)?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    if ended.status.success() { Ok(()) } else { Err(io::Error::other(format!("{what}: {}", said.trim()))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_kernel_is_not_taken_for_a_wrong_file_system() {
+        let said = |release| lacking(release, "cannot").to_string();
+        assert_eq!(said("5.10.0-32-amd64"), "Linux 5.10 cannot: a fresh root needs 5.19");
+        assert_eq!(said("6.1.0"), "the file system of state_dir cannot: put it on ext4, xfs or btrfs");
+    }
+}

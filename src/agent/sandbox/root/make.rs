@@ -1,0 +1,126 @@
+//! The maker: the process that makes one root, says what came of it, and ends.
+//!
+//! It needs nothing of the agent, which may die meanwhile. Its standard input holds the root's lock, so that whoever waits for the
+//! root goes on when the maker ends, in whichever way.
+//!
+//! Invariants
+//! * It is in the token's group before it starts anything.
+//!
+//! Never here: removing what it has made; cleaning does that, also after a failure.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::chown;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+
+use rustix::mount::{MountFlags, MountPropagationFlags};
+use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
+
+use super::first::READY;
+use super::ids::Namespaces;
+use super::{GROUP, MADE, Made, ROOT, RootSpec, SPEC, Tried as _, layers, network};
+use crate::failpoint;
+use crate::os::cgroup::Cgroup;
+use crate::os::process::Id;
+use crate::os::{process, record};
+use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
+
+/// What the job may hand on to groups of its own, as container engines do, as far as the host has it.
+const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
+
+/// Makes the root of this folder, in this group.
+pub(crate) fn make(folder: &Path, group: &Path) -> ExitCode {
+    let _ = rustix::process::setsid();
+    let ready = made(folder, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
+    let made = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
+    failpoint::hit("agent.root.before_record");
+    ExitCode::from(u8::from(record::write_unsynced(&folder.join(MADE), &made).is_err()))
+}
+
+fn made(folder: &Path, group: &Path) -> io::Result<Id> {
+    let spec: RootSpec = record::read(&folder.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+    rustix::process::umask(privileges::UMASK);
+    enter_groups(&Cgroup::at(group.to_owned()), &spec).tried("cgroup")?;
+    std::os::unix::fs::symlink(group.join("job"), folder.join(GROUP))?;
+    failpoint::hit("agent.root.after_group");
+    let namespaces = Namespaces::make(0, spec.ids, spec.network.is_own)?;
+    unshare(UnshareFlags::NEWNS).tried("the agent must run as root on the host itself: it cannot mount")?;
+    rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    let staging = folder.join("staging");
+    fs::create_dir(&staging)?;
+    rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").tried("tmpfs")?;
+    std::env::set_current_dir(&staging)?;
+    layers::stage(folder, &spec, &namespaces.user)?;
+    failpoint::hit("agent.root.after_layers");
+    if spec.network.leads_out() {
+        network::open_tun(&staging)?;
+    }
+    privileges::allow_many_files();
+
+    // From here on without any right over the host, but as the owner of its root's files.
+    rustix::thread::set_thread_groups(&[])?;
+    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the ids")?;
+    let (log, mut pasta) = (folder.join("pasta.log"), None);
+    if let Some(namespace) = &namespaces.network {
+        pasta = spec.network.leads_out().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).tried("enter the network")?;
+        network::raise_loopback()?;
+    }
+    failpoint::hit("agent.root.after_network");
+    unshare(UnshareFlags::NEWPID).tried("processes of its own")?;
+    pass_on_all_rights()?;
+    let mut command = Launcher::again().command(&HelperTask::FirstOfRoot {})?;
+    let (mut said_by, says) = io::pipe()?;
+    let mut first = command.env_clear().stdin(Stdio::piped()).stdout(says.try_clone()?).stderr(says).spawn()?;
+    drop(command);
+    failpoint::hit("agent.root.after_first");
+    if pasta.map(|mut pasta| pasta.wait()).transpose()?.is_some_and(|ended| !ended.success()) {
+        let _ = first.kill();
+        let log = fs::read_to_string(&log).unwrap_or_default();
+        let mut lines = log.lines().filter(|line| !line.ends_with("to syslog"));
+        return Err(io::Error::other(format!("pasta gives no network: {}", lines.next_back().unwrap_or_default())));
+    }
+    let id = process::read(first.id().cast_signed())?.map(|first| first.id);
+    // The end of its input says that the network is there.
+    drop(first.stdin.take());
+    let mut said = Vec::new();
+    said_by.read_to_end(&mut said)?;
+    match (id, String::from_utf8_lossy(&said).trim()) {
+        (Some(id), READY) => Ok(id),
+        (_, "" | READY) => Err(io::Error::other("its first process was killed")),
+        (_, why) => Err(io::Error::other(why.to_owned())),
+    }
+}
+
+/// Enters the maker's group, and makes the job's. That one has the limits, and what is below it belongs to the job.
+fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
+    // While it is still in the agent's group, by which the unit is known.
+    for name in CONTROLLERS {
+        crate::os::cgroup::hand_down(group.path(), name);
+    }
+    group.child(ROOT).enter()?;
+    let job = group.child("job");
+    job.child("init").create()?;
+    for own in ["", "cgroup.procs", "cgroup.subtree_control", "cgroup.threads"] {
+        for group in [job.path(), job.child("init").path()] {
+            chown(group.join(own), Some(spec.ids), Some(spec.ids))?;
+        }
+    }
+    // Without that controller each of its processes has a limit, see `enter`.
+    let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
+    spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)))
+}
+
+/// Has the next program keep all rights over the user namespace, in which its user is not root yet.
+fn pass_on_all_rights() -> io::Result<()> {
+    let mut sets = rustix::thread::capabilities(None)?;
+    sets.inheritable = sets.permitted;
+    rustix::thread::set_capabilities(None, sets)?;
+    let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
+    for right in all.filter(|right| sets.permitted.contains(*right)) {
+        rustix::thread::configure_capability_in_ambient_set(right, true)?;
+    }
+    Ok(())
+}

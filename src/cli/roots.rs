@@ -1,0 +1,74 @@
+//! Which fresh root hosts have, for `worker get` and `pool get`: what the step `root` of their last receipts says.
+//!
+//! Never here: the pool's settings, which `spec` shows.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+use remuda_client::Client;
+use remuda_wire::convert::root::{FAILED, MAKING};
+use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
+
+use crate::cells::{count, some};
+
+/// Receipts that are asked for at once.
+const AT_ONCE: usize = 16;
+/// Hosts that are named in a line.
+const NAMED: usize = 5;
+
+/// The name of the step that looks after a pool's root, if it has one.
+fn step_of(pool: &v1::Pool) -> Option<&str> {
+    let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
+    steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
+}
+
+/// The result of that step in a worker's last receipt.
+async fn result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
+    let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
+    let receipt = client.ask(request).await.ok()?.ret?.receipt?;
+    receipt.steps.into_iter().find(|result| result.name == step)
+}
+
+/// The root that a worker's next job gets; empty where it gets none, or that is not known.
+pub(crate) async fn of_worker(client: &Client, worker: &v1::Worker) -> String {
+    let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
+    let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
+    let Some(step) = pool.as_ref().and_then(step_of) else { return String::new() };
+    let result = result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
+    result.map(|result| result.evidence).unwrap_or_default()
+}
+
+/// Which hosts have a pool's root as its settings say, a line for each way that they stand.
+pub(crate) async fn of_hosts(client: &Client, pool: &v1::Pool) -> Vec<String> {
+    let Some(step) = step_of(pool) else { return Vec::new() };
+    let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
+    let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
+    workers.retain(|worker| !matches!(worker.state(), State::Retired | State::Lost));
+    // Of each host the worker that was cleaned last. One that is being cleaned has no receipt.
+    workers.sort_by_key(|worker| {
+        let run = worker.last_return.rsplit('/').next().and_then(|run| run.parse::<u64>().ok());
+        (worker.state() != State::Cleaning, run)
+    });
+    let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
+    let asked = stream::iter(hosts).map(async |(host, worker)| (standing(result(client, worker, step).await), host));
+    let mut ways: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (way, host) in asked.buffered(AT_ONCE).collect::<Vec<_>>().await {
+        ways.entry(way).or_default().push(host.clone());
+    }
+    let line = |(way, hosts): (String, Vec<String>)| {
+        format!("root on {} ({}): {way}", count(hosts.len(), "host"), some(hosts, NAMED))
+    };
+    ways.into_iter().map(line).collect()
+}
+
+fn standing(result: Option<v1::StepResult>) -> String {
+    let Some(result) = result else { return "not reported yet".to_owned() };
+    match (result.outcome(), result.evidence.split_once(FAILED)) {
+        (Outcome::Done, Some((_, why))) => format!("an earlier one; the new one has failed: {why}"),
+        (Outcome::Done, None) if result.evidence.ends_with(MAKING) => {
+            "an earlier one; the new one is being made".to_owned()
+        }
+        (Outcome::Done, None) => "up to date".to_owned(),
+        _ => format!("none: {}", result.evidence),
+    }
+}

@@ -1,0 +1,63 @@
+//! Workers whose pool has another fresh root than their receipt says: they are cleaned and checked again.
+//!
+//! So a host learns of the new root before a job needs it, and one that cannot make it gets no job.
+//!
+//! Invariants
+//! * A receipt of a plan with another root than the pool's is never admitted.
+
+use std::sync::Arc;
+
+use crate::id::{PoolId, Token, WorkerId};
+use crate::limits;
+use crate::outcome::Outcome;
+use crate::plan::StepKind;
+use crate::pool::PoolSpec;
+use crate::refusal::Refusal;
+use crate::worker::{Cause, MaintenanceReason, Step, Worker, WorkerState};
+
+use super::cleaning::ReturnStart;
+use super::entry::Entry;
+
+impl Entry<'_> {
+    /// A free worker, on its agent's word.
+    pub(super) fn recheck_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
+        self.judge_level(limits::ROOTS_LEVEL)?;
+        let id = &self.state.shared_name(id);
+        let worker = self.current_worker(id, token)?;
+        if !is_free(worker) {
+            return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
+        }
+        self.recheck_outdated(id);
+        Ok(self.moved(id))
+    }
+
+    /// The free workers of a pool whose root has changed, and those that the root `before` has taken out of use.
+    pub(super) fn recheck_for_root(&mut self, pool: &PoolId, before: &PoolSpec) {
+        let root = before.plan.steps.iter().find(|step| step.kind == StepKind::Root);
+        let failed = root.map(|root| MaintenanceReason::CleaningFailed { step: root.name.clone() });
+        let first = WorkerId { pool: pool.clone(), name: Arc::from("") };
+        let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);
+        let workers: Vec<_> = workers.take(limits::ROOT_RECHECKS_MAX).map(|(id, _)| id.clone()).collect();
+        for id in &workers {
+            match &self.state.workers.get(id).expect("it was listed a moment ago").state {
+                WorkerState::Maintenance(out) if out.lost_at.is_none() && Some(&out.reason) == failed.as_ref() => {
+                    // It was not at fault, and has nothing to prove.
+                    self.state.change_worker(id, Worker::reset_retries);
+                    self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());
+                }
+                _ => self.recheck_outdated(id),
+            }
+        }
+    }
+
+    /// One worker, if it is free.
+    pub(super) fn recheck_outdated(&mut self, id: &WorkerId) {
+        if self.state.workers.get(id).is_some_and(is_free) {
+            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());
+        }
+    }
+}
+
+fn is_free(worker: &Worker) -> bool {
+    matches!(worker.state, WorkerState::Ready { .. } | WorkerState::Available { .. })
+}

@@ -1,0 +1,113 @@
+//! Agents, supervisors and makers of roots are killed, disks fill up and the power fails: no worker is lost, and nothing is left.
+
+use anyhow::Result;
+
+use crate::root_hosts::RootHost;
+
+/// Where a root is made, used and removed. Whoever passes one dies there.
+const PLACES: [&str; 17] = [
+    "agent.root.before_maker",
+    "agent.root.after_group",
+    "agent.root.after_layers",
+    "agent.root.after_network",
+    "agent.root.after_first",
+    "agent.root.before_record",
+    "agent.root.after_folders",
+    "agent.start.after_folder",
+    "agent.start.after_spawn",
+    "agent.supervisor.after_record",
+    "agent.supervisor.after_spawn",
+    "agent.clean.before_stop",
+    "agent.stop.after_term",
+    "agent.stop.after_kill",
+    "agent.clean.after_stop",
+    "agent.files.after_aside",
+    "agent.clean.before_receipt",
+];
+const OF_TEMPLATES: [&str; 3] =
+    ["agent.template.after_base", "agent.template.in_prepare", "agent.template.before_rename"];
+
+/// `dies PLACE LINES` has the first who passes the place die while the lines run. At the end no group and no mount is left.
+fn armed(places: &[&str], lines: &str) -> String {
+    let armed: Vec<_> = places.iter().map(|place| format!("{place}=abort")).collect();
+    format!(
+        r#"rm -rf ~/gate ~/marks; mkdir ~/gate; export REMUDA_FAILPOINT_GATE=~/gate REMUDA_FAILPOINT_MARKS=~/marks REMUDA_FAILPOINTS='{}'
+        dies() {{ touch ~/gate/$1; eval "$2" > /dev/null 2>&1 & when "grep $1 ~/marks"; rm ~/gate/$1; wait $!; }}
+        dev --root ~/system; set_root cleaning.backoff=10ms faults.worker_jobs=0; places='{}'; groups=$(groups_of)
+        {lines}
+        when '! ls -d ~/dev/agent-1/workers/*/aside/*'; kill $DEV; wait; ls $groups 2> /dev/null; grep -c $HOME/ /proc/mounts"#,
+        armed.join(";"),
+        places.join(" ")
+    )
+}
+
+fn dies_everywhere(on_demand: bool, most_left: u32) -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = format!(
+        "set_root root.on_demand={on_demand} 'root.start=[\"httpd\"]'
+        for place in $places; do
+            dies $place \"job 'touch /dirt ~/dirt; setsid sleep 999 &' --job-label job-key=k\"
+            job 'ls /dirt ~/dirt 2> /dev/null; pidof sleep; pidof httpd > /dev/null' --job-label job-key=k || echo $place: $?
+            [ $(left) -le {most_left} ] || echo $place: $(left) left
+        done"
+    );
+    let cases: Vec<_> = PLACES.chunks(6).map(|places| (places[0], armed(places, &lines))).collect();
+    host.shows(&cases.iter().map(|(name, lines)| (*name, lines.as_str(), "0\n")).collect::<Vec<_>>())
+}
+
+#[test]
+fn whoever_dies_while_a_root_is_made_on_demand_or_removed_the_next_job_has_a_fresh_one() -> Result<()> {
+    dies_everywhere(true, 0)
+}
+
+/// The next job's root has a group and a folder.
+#[test]
+fn the_same_with_roots_that_are_made_ahead() -> Result<()> {
+    dies_everywhere(false, 2)
+}
+
+#[test]
+fn an_agent_that_dies_over_a_template_makes_it_anew() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = r#"for place in $places; do
+            dies $place "remuda pool update default --set 'root.prepare=[\"sh\", \"-c\", \"sleep .2; echo $place >> /made\"]'"
+            when "job 'grep $place /made'"; job 'wc -l < /made'
+        done; ls -d ~/dev/templates/*-new 2> /dev/null"#;
+    host.shows(&[("each step", &armed(&OF_TEMPLATES, lines), "1\n1\n1\n0\n")])
+}
+
+#[test]
+fn a_job_outlives_its_agent_and_a_full_disk_ends_with_it() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = format!(
+        r#"{ON_A_DISK}
+        remuda acquire > /dev/null 2>&1; remuda exec -- sh -c 'echo kept > /etc/mine; httpd -h /etc'
+        kill -9 $AGENT; wait $AGENT 2> /dev/null; agent; when 'remuda exec -- true'; remuda exec -- wget -qO- localhost/mine; remuda return > /dev/null
+        job 'cat /dev/zero > /etc/fill' 2>&1 | grep -o 'No space left'; job 'head -c 50000000 /dev/zero > /etc/fill && echo room'"#
+    );
+    host.shows_apart(&lines, "kept\nNo space left\nroom\n")
+}
+
+/// The disk takes no more writes and loses what was not synced; every process of the host's is killed.
+#[test]
+fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = format!(
+        r#"{ON_A_DISK}
+        set_root 'root.prepare=["sh", "-c", "seq 100000 > /library"]' root.on_demand=true
+        remuda acquire > /dev/null 2>&1; remuda exec -- sh -c 'touch /dirt; httpd'; groups=$(groups_of ~/disk/state); root=$(fact root)
+        xfs_io -x -c shutdown ~/disk; kill -9 $AGENT; wait $AGENT 2> /dev/null; echo 1 > $groups/cgroup.kill
+        when "find $groups -depth -type d -delete"; when 'umount ~/disk'; when '! losetup -j ~/disk.img | grep .'; mount -o loop ~/disk.img ~/disk
+        agent; remuda return > /dev/null; job 'wc -l < /library; ls /dirt 2> /dev/null'; [ "$(fact root)" = "$root" ] && echo the same template
+        find $groups ~/disk/state/workers/*/leases -mindepth 1 -type d"#
+    );
+    host.shows_apart(&lines, "100000\nthe same template\n")
+}
+
+/// An agent whose state is on a small disk of its own.
+const ON_A_DISK: &str = r#"truncate -s 200M ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
+    WORKERS=0 dev --root ~/system; remuda pool update default --set health.disk_free_bytes=10MiB > /dev/null
+    printf 'endpoints = ["%s"]\nstate_dir = "%s"\nlisten = "127.0.0.1:7501"\ndrain = true\n[[workers]]\npool = "default"\nname = "w-1"\n' \
+        $REMUDA_ENDPOINTS ~/disk/state > ~/agent.toml
+    agent() { remuda agent --config ~/agent.toml 2>> ~/agent.log & AGENT=$!; }
+    trap 'kill $AGENT; wait $AGENT; kill $DEV; wait' EXIT; agent; free"#;

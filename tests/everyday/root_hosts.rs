@@ -1,0 +1,77 @@
+//! What the tests of fresh roots share: a machine that can make them, a small system, and words for shells.
+//!
+//! Never here: a case.
+
+use anyhow::{Result, ensure};
+
+use crate::machine::Machine;
+use crate::permit::Permit;
+
+/// `~/system` is a root file system with one static program, so that nothing of Remuda's can lean on a library in there.
+/// `dev WORDS` starts a cluster with one worker, which ends with the shell. `set_root SETTING...` changes its pool, and waits until the
+/// host has that root or has given up. `left` counts the groups and lease folders that its agent has, once the worker is free.
+const WORDS: &str = r#"
+system() {
+    mkdir -p "$1"/{bin,etc,root,usr/share/doc,var/lib} && cp "$(command -v busybox)" "$1/bin/" && chmod -R a+rX "$1"
+    for name in $(busybox --list); do [ -e "$1/bin/$name" ] || ln -s busybox "$1/bin/$name"; done
+    printf 'root:x:0:0::/root:/bin/sh\njoe:x:1000:1000::/:/bin/sh\n' > "$1/etc/passwd"; printf 'root:x:0:\njoe:x:1000:\n' > "$1/etc/group"
+}
+[ -d ~/system ] || system ~/system
+dev() {
+    rm -rf ~/dev ~/ready; remuda dev --data-dir ~/dev --base-port 0 --replicas 1 --workers ${WORKERS:-1} "$@" > ~/ready 2> ~/dev.log &
+    DEV=$!; trap 'kill $DEV 2> /dev/null; wait' EXIT; when "grep -q ready ~/ready || ! kill -0 $DEV"
+    export REMUDA_ENDPOINTS=$(head -n 1 ~/ready)
+}
+fact() { remuda worker get w-1 | sed -n "s/^$1  *//p"; }
+free() { when '[ "$(fact state)" = Available ]'; }
+set_root() {
+    remuda pool update default "${@/#/--set=}" > /dev/null || return
+    when 'remuda worker get w-1 | grep -E "^state +(Available|Maintenance)" && ! fact root | grep "being made"'
+}
+groups_of() { grep -o '"/sys[^"]*' "${1:-$HOME/dev/agent-1}/host.json" | cut -c 2-; }
+left() { free; echo $(find "$(groups_of)" ~/dev/agent-1/workers/*/leases -mindepth 1 -maxdepth 1 -type d | wc -l); }
+job() { remuda run --wait 20s --wait-clean "${@:2}" -- sh -c "$1"; }
+"#;
+
+/// A machine on which cases are typed one after the other.
+pub(crate) struct RootHost {
+    pub(crate) machine: Machine,
+    _permit: Option<Permit>,
+}
+
+impl RootHost {
+    /// One on which each case starts its own cluster; none where the machine makes no fresh roots, which CI's must.
+    pub(crate) fn bare() -> Result<Option<Self>> {
+        let machine = Machine::bare()?;
+        let can = "[ $(id -u) = 0 ] && type busybox pasta nft && grep -q cgroup2 /proc/mounts && unshare -mnU true";
+        if !machine.types(can)?.status.success() {
+            ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {can}");
+            eprintln!("skipped: fresh roots take root, cgroup v2, and the packages passt, nftables and busybox-static");
+            return Ok(None);
+        }
+        Ok(Some(Self { machine, _permit: Some(Permit::take()) }))
+    }
+
+    /// One whose cases share a cluster with one worker, whose roots are made from this, or from the small system.
+    pub(crate) fn with_dev(from: Option<&str>) -> Result<Option<Self>> {
+        let Some(mut host) = Self::bare()? else { return Ok(None) };
+        host.machine.ok(WORDS)?;
+        let small = host.machine.path("system").display().to_string();
+        host.machine.start_dev(&["--workers", "1", "--root", from.unwrap_or(&small)])?;
+        Ok(Some(host))
+    }
+
+    /// As [`Machine::shows`], with the words above.
+    pub(crate) fn shows(&self, cases: &[(&str, &str, &str)]) -> Result<()> {
+        let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{WORDS}{lines}")).collect();
+        let cases: Vec<_> = cases.iter().zip(&lines).map(|(case, lines)| (case.0, lines.as_str(), case.2)).collect();
+        self.machine.shows(&cases)
+    }
+
+    /// The same for one case, in mounts and a network of its own.
+    pub(crate) fn shows_apart(&self, lines: &str, expected: &str) -> Result<()> {
+        let when = r#"when() { until eval "$1" > /dev/null 2>&1; do sleep 0.05; done; }"#;
+        std::fs::write(self.machine.path("apart"), format!("{when}\nip link set lo up\n{WORDS}{lines}"))?;
+        self.machine.shows(&[("apart", "unshare --mount --propagation private --net bash ~/apart", expected)])
+    }
+}
