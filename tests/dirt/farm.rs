@@ -121,7 +121,16 @@ impl Farm {
     /// The settings that a home's pool has unless a kind changes them.
     pub(crate) fn spec(of: Home) -> v1::PoolSpec {
         let millis = |millis: u64| Duration::from_millis(millis).try_into().ok();
+        let (is_fresh, shown) = (of == Home::Fresh, |folder: PathBuf| folder.display().to_string());
+        let root = v1::RootSettings {
+            from: format!("{ROOM}/system"),
+            show: vec!["/usr".to_owned(), "/etc/alternatives".to_owned(), shown(outside(of))],
+            // So that the observer sees no root between two jobs.
+            on_demand: true,
+            ..Default::default()
+        };
         v1::PoolSpec {
+            root: is_fresh.then_some(root),
             lease: Some(v1::LeaseSettings {
                 ttl: millis(60_000),
                 stop_grace: limits::GRACE.try_into().ok(),
@@ -130,7 +139,11 @@ impl Farm {
             cleaning: Some(v1::CleaningSettings {
                 // A run is not to succeed because the one before failed.
                 attempts: 1,
-                folders: vec![home(of).join("scratch/{worker}").display().to_string()],
+                folders: [home(of).join("scratch/{worker}")]
+                    .into_iter()
+                    .chain(is_fresh.then(said))
+                    .map(shown)
+                    .collect(),
                 ..Default::default()
             }),
             // Its file system is smaller than the default wants free.
@@ -165,7 +178,17 @@ impl Farm {
         self.made += 1;
         let (folder, name) = (home(of), format!("w-{}", self.made));
         std::fs::create_dir_all(&folder)?;
-        isolation::tool(&format!("mount -t tmpfs -o mode=755,{} remuda-dirt {}", limits::HOME, folder.display()))?;
+        isolation::tool(&match of {
+            // Older kernels map no owners in memory.
+            Home::Fresh => format!(
+                "mkdir -p {ROOM}/system/etc {ROOM}/system/usr {ROOM}/system/var/spool/cron/crontabs && cd {ROOM}/system && \
+                 cp -P --remove-destination /etc/passwd /etc/group etc && for link in bin lib lib64 sbin; do ln -sfn usr/$link $link; done && \
+                 mkdir -p var/spool/cron/atjobs etc/cron.daily etc/systemd/system && truncate -s 128M ../{name}.img && \
+                 mkfs.ext4 -qm0 -b 4096 -N 60000 ../{name}.img && mount -o loop ../{name}.img {}",
+                folder.display()
+            ),
+            _ => format!("mount -t tmpfs -o mode=755,{} remuda-dirt {}", limits::HOME, folder.display()),
+        })?;
         let guarded = outside(of).join("guarded");
         for folder in [&guarded, &scratch(of, &name), &folder.join("state")] {
             std::fs::create_dir_all(folder)?;

@@ -18,10 +18,12 @@ pub(crate) enum Home {
     User,
     /// An ordinary user, with cgroups and containment switched off.
     BareUser,
+    /// Root, whose jobs are root of a fresh root. Every kind is tried there.
+    Fresh,
 }
 
 impl Home {
-    pub(crate) const ALL: [Home; 4] = [Home::Strong, Home::Bare, Home::User, Home::BareUser];
+    pub(crate) const ALL: [Home; 5] = [Home::Strong, Home::Bare, Home::User, Home::BareUser, Home::Fresh];
     /// Those whose agent is root.
     pub(crate) const ROOT: [Home; 2] = [Home::Strong, Home::Bare];
     /// Those whose agent is an ordinary user.
@@ -34,6 +36,7 @@ impl Home {
             Home::Bare => "bare",
             Home::User => "user",
             Home::BareUser => "bare-user",
+            Home::Fresh => "fresh",
         }
     }
 
@@ -99,6 +102,18 @@ pub(crate) struct Kind {
     pub(crate) clocked: bool,
     /// Whether it is one of those in `make test`.
     pub(crate) sample: bool,
+}
+
+impl Kind {
+    /// Whether it is tried on this agent.
+    pub(crate) fn is_for(&self, home: Home) -> bool {
+        home == Home::Fresh || self.homes.contains(&home)
+    }
+
+    /// Whether it is about a pool's hooks and checks, and not about what a job leaves.
+    pub(crate) fn is_of_checks(&self) -> bool {
+        crate::zoo::checks::KINDS.iter().any(|kind| kind.name == self.name)
+    }
 }
 
 /// A kind that is cleaned everywhere; the others are made from it.

@@ -3,7 +3,7 @@
 //! ```text
 //!   zoo/ ── the kinds: a script, what it looks like, how its return must end          kind.rs
 //!   farm.rs ── three replicas; an agent as root and one as a user, each also with       isolation.rs: namespaces of their own
-//!              containment switched off
+//!              containment switched off; one with fresh roots
 //!   trial.rs ── before ─> job ─> dirt is seen ─> return ─> after                      observer.rs: eyes of their own
 //! ```
 //!
@@ -14,6 +14,7 @@
 //!   make test                                                      a sample of the kinds, as root
 //!   make dirt                                                      every kind, on every agent
 //!   make dirt KIND=symlink                                         those whose names have this in them
+//!   make dirt AGENT=fresh                                          on that agent alone
 //! ```
 //!
 //! Never here: the agent's insides.
@@ -42,7 +43,13 @@ mod limits {
 #[test]
 fn a_sample_ends_as_it_must() {
     isolation::inside("a_sample_ends_as_it_must", || {
-        let trials = zoo::all().into_iter().filter(|kind| kind.sample).map(|kind| (Home::Strong, kind));
+        let sample = |home| {
+            zoo::all()
+                .into_iter()
+                .filter(move |kind| kind.sample && (kind.is_for(home) || kind.homes != [Home::Fresh]))
+                .map(move |kind| (home, kind))
+        };
+        let trials = [Home::Strong, Home::Fresh].into_iter().flat_map(sample);
         run(&trials.collect::<Vec<_>>()).map(drop)
     });
 }
@@ -52,15 +59,15 @@ fn a_sample_ends_as_it_must() {
 fn every_kind_ends_as_it_must_on_every_agent() {
     isolation::inside("every_kind_ends_as_it_must_on_every_agent", || {
         let wanted = std::env::var("KIND").unwrap_or_default();
-        let mut trials = Vec::new();
+        let (only, mut trials) = (std::env::var("AGENT").unwrap_or_default(), Vec::new());
         for home in Home::ALL {
-            let kinds = zoo::all().into_iter();
-            let kinds = kinds.filter(|kind| kind.homes.contains(&home) && kind.name.contains(&wanted));
+            let kinds = zoo::all().into_iter().filter(|_| only.is_empty() || only == home.name());
+            let kinds = kinds.filter(|kind| kind.is_for(home) && kind.name.contains(&wanted));
             trials.extend(kinds.map(|kind| (home, kind)));
         }
         let cleaned = run(&trials)?;
         anyhow::ensure!(
-            !wanted.is_empty() || cleaned >= limits::CLEANED,
+            !wanted.is_empty() || !only.is_empty() || cleaned >= limits::CLEANED,
             "{cleaned} kinds were cleaned by the agent that runs as root, of {} at least",
             limits::CLEANED
         );

@@ -1,7 +1,7 @@
 //! The outside observer: what can be seen on the host, by eyes of its own.
 //!
 //! It shares no code with the agent, and asks it nothing. It looks at processes, mounts, listening sockets, System V
-//! objects, message queues, the folders that a job may write to, and the groups of the agents, and makes a line of each
+//! objects, message queues, keys, users, the folders that a job may write to, and the groups of the agents, and makes a line of each
 //! thing that it sees; two looks are compared line by line.
 //!
 //! Invariants
@@ -42,8 +42,15 @@ pub(crate) struct Places {
 pub(crate) type Sight = BTreeSet<String>;
 
 /// What the agent itself notes in a worker's folder: of the host, and of what an operator has seen and resumed.
-const NOTES: [&str; 6] =
-    ["baseline.json", "kept/activity", "kept/declared.json", "kept/named", "kept/reached", "kept/ways"];
+const NOTES: [&str; 7] = [
+    "baseline.json",
+    "kept/activity",
+    "kept/declared.json",
+    "kept/installed",
+    "kept/named",
+    "kept/reached",
+    "kept/ways",
+];
 
 /// One look at everything.
 pub(crate) fn look(places: &Places) -> Result<Sight> {
@@ -52,6 +59,10 @@ pub(crate) fn look(places: &Places) -> Result<Sight> {
     mounts(&mut sight).context("mounts")?;
     sockets(&mut sight).context("sockets")?;
     ipc(&mut sight).context("ipc")?;
+    keys(&mut sight).context("keys")?;
+    for table in ["/etc/passwd", "/etc/group"] {
+        tree(Path::new(table), 0, &[], &mut sight).context(table)?;
+    }
     for folder in places
         .folders
         .iter()
@@ -156,6 +167,14 @@ fn ipc(sight: &mut Sight) -> io::Result<()> {
             sight.insert(format!("ipc {kind} {:?} {:?}", fields.next(), fields.next()));
         }
     }
+    Ok(())
+}
+
+/// Users of jobs who have keys in the kernel. Those of the machine's own users come and go.
+fn keys(sight: &mut Sight) -> io::Result<()> {
+    let table = if_there(fs::read_to_string("/proc/key-users"))?.unwrap_or_default();
+    let users = table.lines().filter_map(|line| line.split(':').next()?.trim().parse::<u32>().ok());
+    sight.extend(users.filter(|user| *user > 65_535).map(|user| format!("keys of {user}")));
     Ok(())
 }
 

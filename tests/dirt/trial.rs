@@ -28,6 +28,9 @@ use crate::observer::{self, Sight};
 /// then; only the kernel may still be at it: a socket that lingers, a process that is reaped.
 const SETTLING: Duration = Duration::from_secs(3);
 
+/// In a fresh root a job that does this is killed with all that it has started, before it can say a word.
+const KILLS_PARENT: &str = "kill -KILL $PPID";
+
 /// What a home's jobs have of their own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Contained {
@@ -65,11 +68,16 @@ impl fmt::Display for Verdict {
 pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Verdict> {
     farm.available(home).await?;
     let contained = contained(farm, home).await?;
-    if kind.needs == Needs::Containment && !(contained.user && contained.spaces) {
+    let is_fresh = home == Home::Fresh;
+    if kind.needs == Needs::Containment && !(contained.user && contained.spaces) && !is_fresh {
         return Ok(Verdict::Skipped("jobs share a uid and namespaces with the agent".to_owned()));
     }
     let mut spec = Farm::spec(home);
     (kind.pool)(&mut spec);
+    if let Some(cleaning) = spec.cleaning.as_mut().filter(|cleaning| is_fresh && !cleaning.steps.is_empty()) {
+        let (name, timeout) = ("root".to_owned(), Duration::from_secs(1).try_into().ok());
+        cleaning.steps.insert(1, v1::Step { name, kind: v1::step::Kind::Root.into(), timeout, ..Default::default() });
+    }
     let kind = &Kind {
         end: if contained == Contained::default() { kind.loose.unwrap_or(kind.end) } else { kind.end },
         ..*kind
@@ -84,10 +92,16 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
         farm.available(home).await.with_context(|| evidence(&returned))?;
     }
     let places = farm.places();
-    let before = observer::look(&places)?;
+    // The root with which a new agent has tried its template is gone, but for what is collected later.
+    let is_over =
+        |sight: &Sight| !is_fresh || !sight.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"));
+    let before = until("a quiet host", async || Ok(Some(observer::look(&places)?).filter(is_over))).await?;
     let (key, word) = soil(farm, home, kind.script).await?;
     let accomplice = if kind.accomplice { Some(Accomplice::begin(home)?) } else { None };
-    if word == "dirty" && (kind.hidden.is_empty() || !contained.spaces) {
+    // Of a fresh root the host shows the processes, and its folder.
+    let has_process = kind.seen.starts_with("process dirt") && !kind.script.contains(KILLS_PARENT);
+    let shows = !is_fresh || kind.homes == [Home::Fresh] || has_process;
+    if word == "dirty" && shows && (kind.hidden.is_empty() || !contained.spaces) {
         seen(farm, kind, &before).await?;
     }
     let returned = returned(farm, &key).await;
@@ -95,7 +109,9 @@ pub(crate) async fn trial(farm: &mut Farm, home: Home, kind: &Kind) -> Result<Ve
     ensure!(swaps > 0, "nothing was swapped while the folder was deleted");
     let returned = returned?;
     let worker = farm.worker(home).await?;
-    let verdict = if word == "dirty" {
+    // What cleaning finds on other workers ends with a fresh root. Hooks and checks fail as there.
+    let is_gone = is_fresh && !kind.is_of_checks();
+    let verdict = if word == "dirty" && !is_gone {
         judge(farm, kind, &before, &returned, &worker).await?
     } else {
         ensure!(worker.state() == State::Available, "after a job that did nothing: {:?}", worker.maintenance);
@@ -137,10 +153,20 @@ async fn soil(farm: &Farm, home: Home, script: &str) -> Result<(LeaseKey, String
         ("CLOCK".to_owned(), farm::clock(home).display().to_string()),
         ("PATH".to_owned(), path),
     ]);
-    let command = ["sh", "-c", &format!("{PRELUDE}{script}")].map(str::to_owned).to_vec();
+    let is_fresh = home == Home::Fresh;
+    let tools = format!(
+        "mkdir {0} && mount -t mqueue dirt {0} && ln -s /usr/bin/setpriv /mnt/setuid || exit 1\n",
+        isolation::QUEUES
+    );
+    let command =
+        ["sh", "-c", &format!("{PRELUDE}{}{script}", if is_fresh { &tools } else { "" })].map(str::to_owned).to_vec();
     let execution = farm.client.execution(&key)?;
     execution.start(command, env, false).await.context("start of the job")?;
-    let word = until("the job's word", async || Ok(std::fs::read_to_string(&said).ok())).await;
+    let word = until("the job's word", async || {
+        let is_over = is_fresh && script.contains(KILLS_PARENT) && execution.standing().await?.exit.is_some();
+        Ok(std::fs::read_to_string(&said).ok().or_else(|| is_over.then(|| "dirty".to_owned())))
+    });
+    let word = word.await;
     let word = match word {
         Ok(word) => word.trim().to_owned(),
         Err(error) => {

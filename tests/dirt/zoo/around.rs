@@ -125,7 +125,7 @@ pub(super) const KINDS: &[Kind] = &[
         // Every job may write there, contained or not.
         name: "file-in-a-guarded-folder-that-all-may-write",
         script: r#"
-            echo x > "$OUTSIDE/dirt" || exit 1
+            echo x > "$OUTSIDE/dirt" || { [ "$work" = /work ] && refused "write to what is shown"; exit 1; }
             dirty"#,
         seen: "outside/dirt",
         pool: |spec| comparing(spec, &[Step::Baseline], &["outside"]),

@@ -73,7 +73,7 @@ fn health(spec: &mut v1::PoolSpec, change: impl FnOnce(&mut v1::HealthSettings))
     }
 }
 
-pub(super) const KINDS: &[Kind] = &[
+pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "hook-that-hangs",
         pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]),

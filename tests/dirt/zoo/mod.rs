@@ -3,15 +3,16 @@
 //! Never here: how they are tried.
 
 mod around;
-mod checks;
+pub(crate) mod checks;
 mod files;
 mod ipc;
 mod mounts;
 mod processes;
+mod roots;
 
 use crate::kind::Kind;
 
 /// Every kind.
 pub(crate) fn all() -> Vec<Kind> {
-    [processes::KINDS, files::KINDS, mounts::KINDS, ipc::KINDS, around::KINDS, checks::KINDS].concat()
+    [processes::KINDS, files::KINDS, mounts::KINDS, ipc::KINDS, around::KINDS, checks::KINDS, roots::KINDS].concat()
 }
