@@ -2,7 +2,7 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects check fix golden reference figures bench growth optimized package package-test container-test deployments deps
+.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
 
 ## The main job: three replicas, four workers, a leader killed in the middle of a return.
 demo: deps
@@ -23,7 +23,7 @@ test:
 	.ci/test
 
 ## Every kind of dirty job, on every agent; `make test` has a sample of them. As root. KIND=... takes those with this in
-## their names.
+## their names, AGENT=fresh only the agent whose jobs have a fresh root.
 dirt:
 	.ci/deps check
 	cargo build --profile test --workspace --test dirt --bin remuda --bin remuda-supervisor
@@ -100,6 +100,16 @@ speed:
 projects: deps
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/projects "$(TARGET)/release"
+
+## Docker, Podman, PostgreSQL, sudo and gdb in fresh roots; then what these cost beside `podman run --rm`, from a release build. As root.
+roots:
+	.ci/deps check
+	.ci/deps roots
+	cargo build --profile test --workspace --test everyday --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test everyday roots:: -- --ignored
+	cargo build --release --bin remuda --bin remuda-supervisor
+	cluster/bench/roots "$(TARGET)/release"
+
 ## Format, lints, protocol and docs; changes nothing.
 check:
 	.ci/deps check
