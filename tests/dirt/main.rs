@@ -49,7 +49,8 @@ fn a_sample_ends_as_it_must() {
                 .filter(move |kind| kind.sample && (kind.is_for(home) || kind.homes != [Home::Fresh]))
                 .map(move |kind| (home, kind))
         };
-        let trials = [Home::Strong, Home::Fresh].into_iter().flat_map(sample);
+        // Fresh roots first: their agent tries one at its start, which a trial on another would take for a job's.
+        let trials = [Home::Fresh, Home::Strong].into_iter().flat_map(sample);
         run(&trials.collect::<Vec<_>>()).map(drop)
     });
 }
@@ -65,6 +66,8 @@ fn every_kind_ends_as_it_must_on_every_agent() {
             let kinds = kinds.filter(|kind| kind.is_for(home) && kind.name.contains(&wanted));
             trials.extend(kinds.map(|kind| (home, kind)));
         }
+        // As in the sample.
+        trials.sort_by_key(|(home, _)| *home != Home::Fresh);
         let cleaned = run(&trials)?;
         anyhow::ensure!(
             !wanted.is_empty() || !only.is_empty() || cleaned >= limits::CLEANED,

@@ -236,7 +236,7 @@ fn docker_postgresql_sudo_and_gdb_work_as_on_any_machine() -> Result<()> {
         format!(
             "{image}; remuda run . --wait-clean -- sh -c '{engine} build -t shop . > log 2>&1 || cat log
                 {engine} run -d -p 8080:80 shop httpd -f -h / > log 2>&1 || cat log; curl -s --retry 9 --retry-all-errors 127.0.0.1:8080/page
-                {engine} run --rm -v \"$PWD:/src\" shop cat /src/README'; job '{engine} images -q; {engine} ps -aq'"
+                {engine} run --rm -v \"$PWD:/src\" shop cat /src/README 2> log || cat log'; job '{engine} images -q; {engine} ps -aq'"
         )
     };
     host.shows(&[
