@@ -43,7 +43,7 @@ pub(crate) struct Inner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<Requests>,
     pub(crate) leases: Leases,
-    /// Id of the cluster, once it has said its log time.
+    /// Id of the cluster, once it has answered.
     pub(crate) cluster: Mutex<String>,
     /// Ends the background renewal.
     pub(crate) closed: CancellationToken,
@@ -266,7 +266,12 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await
+        let answered = retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await?;
+        // Any answer may be the one that has told log time, and then none is asked for before an acquire.
+        if let Some(header) = answered.answer.header().filter(|header| !header.cluster_id.is_empty()) {
+            self.inner.cluster.lock().clone_from(&header.cluster_id);
+        }
+        Ok(answered)
     }
 
     /// A new request id, good for `window` of log time from now on.
@@ -305,7 +310,6 @@ impl Client {
             })
             .await?;
         let header = answered.answer.header.ok_or_else(|| Error::bad_answer("log time"))?;
-        *self.inner.cluster.lock() = header.cluster_id;
         Ok(header.log_time_ms)
     }
 }
