@@ -52,6 +52,8 @@ pub mod limits {
     pub const GROUPS_MAX: usize = 64;
     /// Seconds that jobs may have to finish: as long as a lease may last by default.
     pub const FINISH_MAX: u64 = 24 * 3_600;
+    /// Seconds for which output is kept: as long as the cluster knows of the job.
+    pub const KEEP_OUTPUT_MAX: u64 = 24 * 3_600;
     /// 65,536 numbers must fit below 2^31, past which tools that count with a sign go wrong.
     pub const UIDS_FROM_MAX: u64 = (1 << 31) - (1 << 16);
 }
@@ -77,6 +79,7 @@ const ID: Form = Form::Text(|text| {
 });
 const CLEANS: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
 const OUTPUT: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
+const KEPT: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
 const CGROUP: Form = Form::Word(&["auto", "off"]);
 const CONTAINMENT: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
 const ON_STOP: Form = Form::Word(&["leave", "finish"]);
@@ -147,6 +150,13 @@ const KEYS: &[Key] = &[
         OUTPUT,
         "67108864",
         "Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest is dropped.",
+    ),
+    Key::with_default(
+        "keep_output_seconds",
+        KEPT,
+        "86400",
+        "How long commands and output of ended jobs are kept for `remuda logs`; 0 keeps none. Together they take at most 16 times \
+         `job_output_bytes`.",
     ),
     Key::with_default(
         "cgroup",
@@ -339,6 +349,8 @@ pub struct AgentConfig {
     /// Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest are
     /// dropped.
     pub job_output_bytes: u64,
+    /// Seconds for which commands and output of ended jobs are kept.
+    pub keep_output_seconds: u64,
     /// Whether jobs run in cgroups.
     pub cgroup: CgroupMode,
     /// What jobs are kept in.

@@ -23,6 +23,7 @@ use remuda_client::{AccessToken, Client, ClientBuilder, transport_is_private};
 use remuda_daemon::parent;
 use remuda_tls::{CANCELLED_CALLS, Door, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
+use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use tokio::net::TcpListener;
@@ -142,7 +143,9 @@ impl Agent {
             boot_id: boot_id.clone(),
             closing: closing.clone(),
             stop: stop.clone(),
+            visits: Arc::default(),
         };
+        executions.resume().await;
         let serving = serve(listener, door, executions, live.subscribe(), stop.clone())?;
         let capabilities = host.capabilities();
         let description = HostDescription {
@@ -392,6 +395,7 @@ fn serve(
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
+        .add_service(OutputServiceServer::new(executions.clone()))
         .add_service(ExecutionServiceServer::new(executions))
         .serve_with_incoming_shutdown(remuda_tls::incoming(listener, door), stop.clone().cancelled_owned());
     tokio::spawn(async move {

@@ -29,14 +29,16 @@ pub(crate) async fn account(context: &Context, command: AccountCommand) -> Resul
         AccountCommand::Create(args) => create(&client, format, args).await,
         AccountCommand::List => output::print(format, &client.list(ListAccountsRequest::default()).await?),
         AccountCommand::Whoami => output::print(format, &client.ask(WhoAmIRequest {}).await?),
-        AccountCommand::Remove(args) => output::print(format, &remove(&client, args.name).await?),
+        AccountCommand::Remove(args) => output::print(format, &remove(&client, args.name, args.stop).await?),
     }
 }
 
-async fn remove(client: &Client, name: String) -> Result<RemoveAccountResponse, Failure> {
+async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
     // So lists, events and logs call it.
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
-    let answered = client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name }).await?;
+    let answered =
+        client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
+    crate::jobs::of_account(client, &name, stop).await?;
     Ok(answered.answer)
 }
 

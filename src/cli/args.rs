@@ -11,6 +11,7 @@ mod context;
 mod daemons;
 mod help;
 mod holders;
+mod jobs;
 mod operators;
 mod parse;
 mod unset;
@@ -32,10 +33,11 @@ pub(crate) use holders::{
     AcquireArgs, CopyArgs, ExecArgs, HeldArgs, NamedArgs, OutcomeWord, RenewArgs, ReturnArgs, RunArgs, ShellArgs,
     TerminalArgs, WantedArgs,
 };
+pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
-    AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, JobsArgs, MaintenanceArgs,
-    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand,
-    StateWord, ThenWord, WorkerCommand, WorkerListArgs, WorkerOperationArgs,
+    AddReplicaArgs, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolCommand,
+    PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateWord, ThenWord,
+    WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
 
@@ -82,6 +84,7 @@ A job can last for the pool's lease.max, by default 24 h; some minutes before, i
 Examples:
   remuda run . -- make test
   remuda run . --fetch report.xml -- pytest --junitxml=report.xml
+  remuda run . --detach -- ./soak.sh
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
 const AFTER_EXEC: &str = "\
@@ -164,13 +167,13 @@ pub(crate) enum Command {
     /// Lease a worker, run a command on it, and return it even if the command fails
     #[command(after_help = AFTER_RUN)]
     Run(RunArgs),
-    /// Run a further command on a worker that you hold, beside its job or after it
+    /// Run a further command on a worker that you hold, or in a job that runs
     #[command(after_help = AFTER_EXEC)]
     Exec(ExecArgs),
-    /// Open a shell on a worker that you hold, or on one that is leased for it
+    /// Open a shell in a job that runs, on a worker that you hold, or on one that is leased for it
     #[command(after_help = AFTER_SHELL)]
     Shell(ShellArgs),
-    /// Copy a file or folder to a worker that you hold, or from it
+    /// Copy a file or folder to a job that runs or a worker that you hold, or from there
     #[command(after_help = AFTER_CP)]
     Cp(CopyArgs),
     /// Lease a worker and keep the lease in a file, for scripts that renew and return it later
@@ -182,9 +185,17 @@ pub(crate) enum Command {
     /// Return a leased worker to its pool, and wait until it has been cleaned and checked
     #[command(after_help = AFTER_LEASE)]
     Return(ReturnArgs),
-    /// List the jobs that wait and run, or say how one stands and why it waits
-    #[command(alias = "ps")]
+    /// List the jobs that wait, run and have ended, or say how one stands and why it waits
+    #[command(alias = "ps", after_help = jobs::AFTER_JOBS)]
     Jobs(JobsArgs),
+    /// Print the output of a job that runs or has ended
+    #[command(after_help = jobs::AFTER_LOGS)]
+    Logs(LogsArgs),
+    /// Stop jobs that wait or run; their workers are cleaned and offered again
+    #[command(aliases = ["cancel", "kill"])]
+    Stop(StopArgs),
+    /// Bring here the files that `remuda run --detach --fetch` has named, once the job has ended
+    Fetch(JobArgs),
     /// Create, change and inspect pools: groups of workers with common settings
     #[command(subcommand)]
     Pool(PoolCommand),

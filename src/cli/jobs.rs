@@ -1,165 +1,225 @@
-//! `jobs`: what waits and what runs, and why a job waits.
-//!
-//! The cluster has no rows for jobs. One waits as an acquire in a pool's queue, and runs as the lease of a worker.
+//! `jobs`: what waits, runs and has ended, and how one job stands.
 //!
 //! Never here: the sentence of a job that waits, see `waiting.rs`.
 
-use prost_types::Timestamp;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::time::Duration;
+
 use remuda_client::Client;
-use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{ListWaitersRequest, ListWaitersResponse, ListWorkersRequest, Waiter, Worker};
+use remuda_client::jobs::Logs;
+use remuda_wire::agent::v1::JobCommand;
+use remuda_wire::v1::{GetJobRequest, Job, Role, Visit, Waiter, job::State};
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
 use crate::cells::{self, facts, rows, short};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::{names, terminal, waiting};
+use crate::{names, tables, terminal, waiting};
+use find::{Found, Query};
 
-/// A job in a queue, or on one of its workers.
-#[derive(Debug, Default)]
-struct Job {
-    name: String,
-    pool: String,
-    /// Empty while it waits.
-    worker: String,
-    host: String,
-    holder: String,
-    labels: std::collections::HashMap<String, String>,
-    since: Option<Timestamp>,
-    /// When it gives up waiting.
-    until: Option<Timestamp>,
-    /// Why it waits, or what is special about its run.
-    reason: String,
-}
+pub(crate) mod find;
+pub(crate) mod keys;
+mod stop;
+
+pub(crate) use stop::{of_account, stop};
+
+/// For what only adds to the story of a job.
+const SOON: Duration = Duration::from_secs(2);
+/// Commands and earlier jobs of the same name that a story tells of.
+const TOLD: usize = 5;
 
 pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failure> {
-    let jobs = list(&context.client()?, &args).await?;
-    if let Some(name) = args.job.as_ref().filter(|_| jobs.is_empty()) {
-        return Err(Failure::NotFound(format!(
-            "no job {name} waits or runs; `remuda returns list` has those that ended"
-        )));
-    }
+    let (client, pool) = (context.client()?, args.pool.as_deref().map(names::pool).unwrap_or_default());
+    let jobs = match &args.job {
+        Some(name) => find::named(&client, name, &pool).await?,
+        None => {
+            // Those of other roles look after the cluster, and mostly have no jobs.
+            let team = find::team(&client).await?.filter(|(_, role)| *role == Role::Client && !args.all);
+            let team = team.map(|(team, _)| team);
+            find::list(&client, &Query { pool, name: None, team, failed: args.failed, ended: args.last }).await?
+        }
+    };
     if context.output != Format::Table {
-        let jobs: Vec<Value> = jobs.iter().map(Job::json).collect();
+        let jobs: Vec<Value> = jobs.iter().map(json).collect();
         return output::value(context.output, &json!({ "jobs": jobs }), Some("jobs"));
     }
     if args.job.is_some() {
-        return output::line(&jobs.iter().map(Job::story).collect::<Vec<_>>().join("\n\n"));
+        return output::line(&stories(&client, &jobs).await);
     }
     if jobs.is_empty() && terminal::shows_results() {
-        return output::line("No job waits or runs.");
-    }
-    output::line(&terminal::fitted(&rows(
-        &["JOB", "STATE", "WORKER", "SINCE", "BY", "ABOUT"],
-        jobs.iter().map(Job::row),
-    )))
-}
-
-/// Those that wait in the order of their queues, then those that run, the newest first.
-async fn list(client: &Client, args: &JobsArgs) -> Result<Vec<Job>, Failure> {
-    let pool = args.pool.as_deref().map(names::pool).unwrap_or_default();
-    let is_meant = |name: &str| args.job.as_ref().is_none_or(|meant| meant == name);
-    // In this order, a job that gets its worker between the two is not missed.
-    let queue =
-        match client.list(ListWaitersRequest { pool: pool.clone(), page_size: 1000, ..Default::default() }).await {
-            Err(error) if error.is(remuda_wire::reasons::UNKNOWN_METHOD.name) => {
-                crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
-                ListWaitersResponse::default()
-            }
-            queue => queue?,
-        };
-    let states = vec![State::Busy.into()];
-    let busy = client.list(ListWorkersRequest { parent: pool, states, page_size: 1000, ..Default::default() }).await?;
-    let mut jobs = Vec::new();
-    for waiter in queue.waiters.into_iter().filter(|waiter| is_meant(&waiter.job_id)) {
-        let reason =
-            if args.job.is_some() { waiting::why_with_labels(client, &waiter).await } else { waiting::why(&waiter) };
-        jobs.push(Job::waiting(waiter, reason));
-    }
-    let mut running: Vec<Job> =
-        busy.workers.into_iter().filter_map(Job::running).filter(|job| is_meant(&job.name)).collect();
-    running.sort_by_key(|job| std::cmp::Reverse(job.since.map(|since| (since.seconds, since.nanos))));
-    jobs.extend(running);
-    Ok(jobs)
-}
-
-impl Job {
-    fn waiting(waiter: Waiter, reason: String) -> Self {
-        let Waiter { job_id: name, pool, holder, job_labels: labels, queued_at: since, expires_at: until, .. } = waiter;
-        Self { name, pool, holder, labels, since, until, reason, ..Self::default() }
-    }
-
-    fn running(mut worker: Worker) -> Option<Self> {
-        let lease = worker.lease?;
-        let reason = match &worker.cordon {
-            _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
-            _ if lease.agent_silent => "its host does not answer".to_owned(),
-            Some(cordon) if cordon.drain_deadline_ms > 0 => {
-                format!("is to be stopped: {} drains its worker", cordon.actor)
-            }
-            _ => String::new(),
-        };
-        Some(Self {
-            name: lease.job_id,
-            pool: worker.name.split("/workers/").next().unwrap_or_default().to_owned(),
-            host: worker.labels.remove("host").unwrap_or_default(),
-            worker: worker.name,
-            holder: lease.holder,
-            labels: lease.job_labels,
-            since: lease.granted_at,
-            until: None,
-            reason,
-        })
-    }
-
-    fn state(&self) -> &'static str {
-        if self.worker.is_empty() { "waiting" } else { "running" }
-    }
-
-    fn row(&self) -> Vec<String> {
-        let place = short(if self.worker.is_empty() { &self.pool } else { &self.worker });
-        let Self { name, holder, reason, .. } = self;
-        vec![name.clone(), self.state().to_owned(), place, cells::since(self.since), holder.clone(), reason.clone()]
-    }
-
-    /// A sentence, and the facts below it.
-    fn story(&self) -> String {
-        let (name, time) = (&self.name, cells::age(self.since));
-        let host = if self.host.is_empty() { String::new() } else { format!(" on {}", self.host) };
-        let sentence = match (self.worker.as_str(), self.reason.as_str()) {
-            ("", why) => format!("{name} has waited for a worker of {} for {time}: {why}.", short(&self.pool)),
-            (_, "") => format!("{name} has run for {time}."),
-            (_, about) => format!("{name} has run for {time}: {about}."),
-        };
-        let facts = facts(vec![
-            ("  worker", short(&self.worker) + &host),
-            ("  by", self.holder.clone()),
-            ("  since", cells::moment(self.since)),
-            ("  gives up", cells::moment(self.until)),
-            ("  labels", cells::labels(&self.labels)),
-        ]);
-        format!("{}\n{facts}", remuda_daemon::escape::line(&sentence))
-    }
-
-    /// In the form that messages of the protocol have.
-    fn json(&self) -> Value {
-        let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
-        let mut job = json!({
-            "jobId": self.name,
-            "state": format!("STATE_{}", self.state().to_uppercase()),
-            "pool": self.pool,
-            "worker": self.worker,
-            "host": self.host,
-            "holder": self.holder,
-            "jobLabels": self.labels,
-            "since": time(self.since),
-            "expiresAt": time(self.until),
-            "reason": self.reason,
+        return output::line(if args.failed {
+            "No job has failed."
+        } else {
+            "No job waits, runs or has ended lately."
         });
-        if let Value::Object(fields) = &mut job {
-            fields.retain(|_, value| *value != "" && *value != json!({}));
-        }
-        job
     }
+    let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
+    output::line(&terminal::fitted(&rows(&header, jobs.iter().map(row))))
+}
+
+fn state(job: &Job) -> String {
+    cells::word(job.state().as_str_name(), "STATE_").to_lowercase()
+}
+
+/// Why it waits, or what is special about its run or its end.
+fn about(job: &Found) -> String {
+    match job {
+        Found::Waiting(waiter) => waiting::why(waiter),
+        Found::Leased(job, _) if job.state() == State::Stopped => stopped(job),
+        Found::Leased(_, about) => about.clone(),
+    }
+}
+
+fn stopped(job: &Job) -> String {
+    let by = if job.stopped_by.is_empty() { "somebody" } else { &job.stopped_by };
+    if job.stop_reason.is_empty() { format!("by {by}") } else { format!("by {by}: {}", job.stop_reason) }
+}
+
+/// To the second, or to a tenth of it for a short one.
+fn took(job: &Job) -> String {
+    match job.took.and_then(|took| Duration::try_from(took).ok()) {
+        Some(took) if took < Duration::from_secs(10) => format!("{:.1}s", took.as_secs_f64()),
+        Some(took) => humantime::format_duration(Duration::from_secs(took.as_secs())).to_string().replace(' ', ""),
+        None => String::new(),
+    }
+}
+
+fn row(found: &Found) -> Vec<String> {
+    let (state, since, took) = match found {
+        Found::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
+        Found::Leased(job, _) => {
+            let status = job.exit_code.filter(|_| job.state() == State::Failed).map(|code| format!(" ({code})"));
+            (state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), took(job))
+        }
+    };
+    let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
+    vec![name, state, found.place(), cells::since(since), took, holder, about(found)]
+}
+
+/// How a job has ended, as a sentence without its full stop.
+pub(crate) fn ending(job: &Job) -> String {
+    let (name, took) = (&job.job_id, took(job));
+    match (job.state(), job.exit_code) {
+        (State::Failed, Some(status)) => format!("{name} failed with status {status} after {took}"),
+        (State::Stopped, _) => format!("{name} was stopped after {took} {}", stopped(job)),
+        (State::Lost, _) => format!("{name} was lost after {took}: its host was restarted, or did not answer"),
+        (State::Expired, _) => {
+            format!("{name} expired after {took}: nobody renewed its lease, or that reached lease.max")
+        }
+        _ => format!("{name} {} after {took}", state(job)),
+    }
+}
+
+/// Of all that wait and run, or else of the last one; and which others have the name.
+async fn stories(client: &Client, jobs: &[Found]) -> String {
+    let (told, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
+    let mut parts = Vec::new();
+    for job in told {
+        let (sentence, mut known) = match job {
+            Found::Waiting(waiter) => of_waiting(client, waiter).await,
+            Found::Leased(job, about) => of_leased(client, job, about).await,
+        };
+        known.extend([("  by", job.holder().to_owned()), ("  labels", cells::labels(job.labels()))]);
+        known.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
+        parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), facts(known)));
+    }
+    if !earlier.is_empty() {
+        let named = |job: &Found| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
+        parts.push(rows(&["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"], earlier.iter().take(TOLD).map(named)));
+    }
+    parts.join("\n\n")
+}
+
+type Story = (String, Vec<(&'static str, String)>);
+
+async fn of_waiting(client: &Client, waiter: &Waiter) -> Story {
+    let (name, pool, time) = (&waiter.job_id, short(&waiter.pool), cells::age(waiter.queued_at));
+    let why = waiting::why_with_labels(client, waiter).await;
+    let known = vec![("  since", cells::moment(waiter.queued_at)), ("  gives up", cells::moment(waiter.expires_at))];
+    (format!("{name} has waited for a worker of {pool} for {time}: {why}"), known)
+}
+
+async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
+    let sentence = match (job.state(), about) {
+        (State::Running, "") => format!("{} has run for {}", job.job_id, cells::age(job.began_at)),
+        (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::age(job.began_at)),
+        _ => ending(job),
+    };
+    let visits = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
+    let commands = tokio::time::timeout(SOON, own_commands(job)).await.ok().flatten().unwrap_or_default();
+    let shown = commands.iter().filter(|command| command.results.is_empty());
+    let shown = shown.clone().skip(shown.count().saturating_sub(TOLD));
+    let mut known: Vec<_> = shown.map(|command| ("  command", line_of(&command.command))).collect();
+    let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
+    known.extend([
+        ("  worker", short(&job.worker) + &host),
+        ("  since", cells::moment(job.began_at)),
+        ("  until", cells::moment(job.ended_at)),
+        ("  return", returned(client, job).await),
+    ]);
+    let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
+    let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);
+    let size = bytes.map(|bytes| format!("{}: ", cells::size(bytes))).unwrap_or_default();
+    known.push(("  output", format!("{size}remuda logs {}", quoted(&job.job_id))));
+    if commands.iter().any(|command| !command.results.is_empty()) {
+        known.push(("  results", format!("remuda fetch {}", quoted(&job.job_id))));
+    }
+    // Each command makes a visit of its own, so only the last one of each kind is told of each person.
+    let (mut visits, mut told) = (visits.map(|answer| answer.visits).unwrap_or_default(), HashSet::new());
+    visits.sort_by_key(|visit| Reverse(visit.began_at.map(|at| (at.seconds, at.nanos))));
+    visits.retain(|visit| told.insert((visit.actor.clone(), visit.enters)));
+    known.extend(visits.iter().rev().map(|visit| ("  visit", visited(visit))));
+    (sentence, known)
+}
+
+/// Only by the job's own lease: a visit is on record, and is not made for a glance.
+async fn own_commands(job: &Job) -> Option<Vec<JobCommand>> {
+    Some(Logs::new(&keys::own(job)?).ok()?.commands().await.ok()?.commands)
+}
+
+async fn returned(client: &Client, job: &Job) -> String {
+    if job.return_name.is_empty() {
+        return String::new();
+    }
+    let ret = client.wait_return(&job.return_name, Duration::ZERO).await;
+    ret.map(|ret| format!("the worker was {}", tables::verdict(&ret))).unwrap_or_default()
+}
+
+fn visited(visit: &Visit) -> String {
+    let what = if visit.enters { "ran commands" } else { "read the output" };
+    format!("{} {what}, {}", visit.actor, cells::moment(visit.began_at))
+}
+
+/// A command as it would be typed.
+pub(crate) fn line_of(words: &[String]) -> String {
+    words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn quoted(word: &str) -> String {
+    let is_plain =
+        !word.is_empty() && word.chars().all(|letter| letter.is_alphanumeric() || "-_./:=@%+,".contains(letter));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// In the form that messages of the protocol have.
+fn json(found: &Found) -> Value {
+    let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
+    let (mut job, more) = match found {
+        Found::Waiting(waiter) => (
+            json!({ "jobId": waiter.job_id, "state": "STATE_WAITING", "holder": waiter.holder, "jobLabels": waiter.job_labels }),
+            json!({ "pool": waiter.pool, "since": time(waiter.queued_at), "expiresAt": time(waiter.expires_at) }),
+        ),
+        Found::Leased(job, _) => (
+            output::json(&Job { execution_endpoint: String::new(), ..job.clone() }),
+            json!({ "pool": job.worker.split("/workers/").next(), "since": time(job.ended_at.or(job.began_at)) }),
+        ),
+    };
+    if let (Value::Object(fields), Value::Object(more)) = (&mut job, more) {
+        fields.extend(more);
+        fields.extend([("name".to_owned(), found.exact_name().into()), ("reason".to_owned(), about(found).into())]);
+        fields.retain(|_, value| *value != "" && *value != json!({}));
+    }
+    job
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   leases/default.w-1.json            the newest lease of a worker of this name
 //!   leases/default.w-1.3fa90c1e.json   one of another cluster, which has a worker of the same name
+//!   jobs/1885601122667724807.json      for a month: a lease that has ended or was detached, by which `remuda logs` reads its job
 //! ```
 //!
 //! Only its owner can read it. It is replaced atomically, so that a crash leaves the old lease or the new one. A script can keep
@@ -15,9 +16,11 @@
 //!
 //! Never here: which lease a command means, see `held.rs`; whether it still holds; the cluster knows.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use remuda_client::{LeaseKey, Secret, WorkerId};
 use remuda_daemon::atomic_file::{Durability, folder_of};
@@ -31,6 +34,8 @@ use crate::{names, streams, whole_file};
 const KEPT: u32 = 0o600;
 /// Those of one that a running command returns itself.
 const RUNNING: u32 = 0o400;
+/// From the begin of a job: the longest `lease.max`, and the day for which its host keeps its output.
+const REMEMBERED: Duration = Duration::from_secs(31 * 24 * 3_600);
 
 /// What stands in the file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -251,10 +256,42 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
         return;
     }
     for path in [path.to_owned(), path.with_extension(format!("{}.json", name_of(key)))] {
-        if read(&path).is_ok_and(|found| found.secret == key.secret) {
+        if read(&path).is_ok_and(|found| found.secret == key.secret) && remember(&path, key).is_none() {
             remove(&path);
         }
     }
+}
+
+fn of_jobs() -> Option<PathBuf> {
+    Some(folder().ok()?.with_file_name("jobs"))
+}
+
+/// Moves a file from the folder of the leases to that of the jobs. Where the user has chosen its place, no copy stays elsewhere.
+fn remember(path: &Path, key: &LeaseKey) -> Option<()> {
+    let jobs = of_jobs().filter(|_| folder().is_ok_and(|own| own == folder_of(path)))?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
+    // Now and then: a machine that starts many jobs has many files.
+    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > REMEMBERED / 31) {
+        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > REMEMBERED);
+        fs::read_dir(&jobs).ok()?.flatten().filter(old).for_each(|entry| drop(fs::remove_file(entry.path())));
+    }
+    fs::rename(path, jobs.join(format!("{}.json", key.epoch))).ok()
+}
+
+fn age(found: &fs::Metadata) -> Duration {
+    found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
+}
+
+/// The lease with this epoch, if it has ended here lately or was detached.
+pub(crate) fn remembered(epoch: u64) -> Option<LeaseKey> {
+    read(&of_jobs()?.join(format!("{epoch}.json"))).ok()
+}
+
+/// All of them, the newest first.
+pub(crate) fn all_remembered() -> impl Iterator<Item = LeaseKey> {
+    let entries = of_jobs().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
+    let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
+    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(remembered)
 }
 
 fn remove(path: &Path) {

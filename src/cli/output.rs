@@ -50,7 +50,7 @@ macro_rules! named {
 }
 
 named! {
-    PoolSpec, Event,
+    PoolSpec, Event, Job,
     CreatePoolResponse, UpdatePoolResponse, DeletePoolResponse, GetPoolResponse, GetPoolStatsResponse,
     UnfenceJobKeyResponse, ResumeProbeResponse,
     ListJobKeysResponse = "jobKeys",

@@ -14,6 +14,8 @@
 //!
 //! Signals that do not usually end programs go to the job alone. When a reader closes our output, the job's is closed too.
 //!
+//! With `--detach` the agent takes the lease over once the command runs, and this process ends; `logs.rs` shows the rest.
+//!
 //! Further commands under a lease that is held already are run in the same way, see `exec.rs`, `shell.rs` and `copy.rs`.
 //!
 //! Never here: cleaning up on the worker; that is what the return does.
@@ -28,7 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_client::execution::{Execution, Output};
-use remuda_client::{Client, Lease, WorkerId};
+use remuda_client::jobs::Logs;
+use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
 use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::v1::JobOutcome;
 use tokio::sync::mpsc;
@@ -39,12 +42,13 @@ use crate::lease_file::StoredLease;
 use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
-pub(crate) use copy::copy;
 use copy::{Files, tell};
+pub(crate) use copy::{copy, fetch_results};
 use environment::environment;
 pub(crate) use exec::exec;
 pub(crate) use guard::guard;
 use input::Input;
+pub(crate) use logs::logs;
 use relay::RelayedSignals;
 use report::Report;
 use screen::{OutputError, Stream};
@@ -55,8 +59,11 @@ mod copy;
 mod environment;
 mod exec;
 mod guard;
+mod harmless;
 mod input;
 mod keys;
+mod logs;
+mod reader;
 mod relay;
 mod report;
 mod screen;
@@ -147,11 +154,15 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
         }
     };
     report.worker = Some(lease.worker().to_string());
-    let job = JobCommand { command: args.command, env, input: !args.no_input };
+    let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
     // Meanwhile `remuda exec` and `remuda shell` find it.
     let stored = StoredLease::new(lease.key());
     let terms = Terms::of(&client, lease.worker());
-    let end = terms.bind(execute(&client, lease.clone(), (job, &mut files), &mut signals)).await;
+    let end = terms.bind(execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals)).await;
+    let Some(end) = end.transpose() else {
+        drop(stored);
+        return detached(&lease, report).await;
+    };
     let fetched = match &end {
         Ok(End::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
         Ok(End::Signalled(..)) | Err(_) => Ok(()),
@@ -169,6 +180,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
     let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
     let returned = give_back(&client, &lease, (outcome, exit_code), wait, &mut signals).await;
+    if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
+        && let Some(stopped) = terms::stopped(&client, lease.key()).await
+    {
+        return Err(stopped);
+    }
     // The first failure is what the user needs to know; a failed return is printed as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
@@ -300,21 +316,59 @@ struct JobCommand {
     input: bool,
 }
 
-/// Sends the project, and runs the command.
+/// Sends the project, and runs the command. None: it was to be detached, and the agent has taken it over.
 async fn execute(
     client: &Client,
     lease: Lease,
-    (job, files): (JobCommand, &mut Files),
+    (job, files, detach): (JobCommand, &mut Files, bool),
     signals: &mut Signals,
-) -> Result<End, Failure> {
+) -> Result<Option<End>, Failure> {
     let sent = match files.send((client, &lease), signals).await {
-        Err(Failure::Interrupted) => return Ok(End::Signalled(signals.first(), None)),
+        Err(Failure::Interrupted) => return Ok(Some(End::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
     let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
     let execution = Arc::new(merged_if_one(execution));
-    follow(&execution, (client, lease), job, signals).await
+    if detach {
+        let started = tokio::select! {
+            started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
+            signal = signals.next() => return Ok(Some(End::Signalled(signal, None))),
+        };
+        if started.detached {
+            say_what_stays(&lease, files, started.keeps_output);
+            return Ok(None);
+        }
+        let worker = lease.worker();
+        crate::streams::note(format_args!(
+            "remuda: the agent of {worker} runs an earlier release, so the job stays here"
+        ));
+    }
+    follow(&execution, (client, lease), job, signals).await.map(Some)
+}
+
+/// Names a job that its agent has taken over. The status is 0, unless its command could not be started.
+async fn detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
+    crate::streams::line(lease.job().as_str())?;
+    let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
+    let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
+    let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
+    explain(&exit);
+    report.not_started = Some(exit.failure.clone());
+    Ok(status(&exit))
+}
+
+/// Before somebody waits a night for it.
+fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
+    let job = lease.job();
+    match (keeps_output, files.results().is_empty()) {
+        (false, _) => crate::streams::note(format_args!(
+            "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known",
+            lease.worker()
+        )),
+        (true, true) => tell(lease, &format!("`remuda logs -f {job}` shows it. Without --fetch its files go")),
+        (true, false) => tell(lease, &format!("`remuda logs -f {job}` shows it, `remuda fetch` its files")),
+    }
 }
 
 /// The command's output is one where ours is.

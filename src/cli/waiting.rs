@@ -66,6 +66,10 @@ pub(crate) async fn for_workers<T>(
         },
         never = show(client, request) => match never {},
     };
+    if error.is(remuda_wire::reasons::REQUEST_CANCELLED.name) {
+        let message = format!("{} was stopped while it waited for a worker", request.job);
+        return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
+    }
     let Ok(Some(why)) = timeout(limits::SOON, why_not(client, (request, count), &error)).await else {
         return Err(error.into());
     };

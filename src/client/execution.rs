@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
 use remuda_wire::agent::v1::{
-    AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, FileCopy,
+    AttachExecutionRequest, AttachExecutionResponse, Detach, ExecuteRequest, ExecuteResponse, ExitStatus, FileCopy,
     GetExecutionRequest, GetExecutionResponse, LeaseProof, NamedExecution, RemoveOutputRequest, ResizeTerminalRequest,
     SignalExecutionRequest, TerminalSize, WriteInputRequest, WriteInputResponse, attach_execution_response::Part,
     file_copy::Direction,
@@ -183,15 +183,33 @@ impl Execution {
         env: HashMap<String, String>,
         input: bool,
     ) -> Result<bool, Error> {
+        Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
+    }
+
+    /// Starts the lease's own command, and has the agent take the lease over: it renews it, keeps the files that `results` name
+    /// beside the output, and returns the worker. Unless the answer has `detached`, the agent is an older one and has only started
+    /// the command.
+    ///
+    /// # Errors
+    /// As [`Execution::start_os`].
+    pub async fn detach(
+        &self,
+        command: Vec<OsString>,
+        env: HashMap<String, String>,
+        results: Vec<Vec<u8>>,
+    ) -> Result<ExecuteResponse, Error> {
+        self.execute_os(command, ExecuteRequest { env, detach: Some(Detach { results }), ..self.request() }).await
+    }
+
+    async fn execute_os(&self, command: Vec<OsString>, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {
         let texts: Option<Vec<String>> = command.iter().map(|word| word.to_str().map(str::to_owned)).collect();
         if let Some(command) = texts {
-            return self.start(command, env, input).await;
+            return self.execute(ExecuteRequest { command, ..request }).await;
         }
         let command_bytes = command.into_iter().map(OsString::into_vec).collect();
-        let request = ExecuteRequest { command: none(), command_bytes, env, input, ..self.request() };
-        let answer = self.execute(request).await?;
+        let answer = self.execute(ExecuteRequest { command: none(), command_bytes, ..request }).await?;
         if answer.copies {
-            return Ok(answer.attached);
+            return Ok(answer);
         }
         let message = format!("the agent of {} runs an earlier release: only commands in UTF-8", self.key.worker);
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
@@ -349,12 +367,7 @@ impl Execution {
 
     /// The lease and the command, as requests have them: in one field or in the other.
     fn subject(&self) -> (Option<LeaseProof>, Option<NamedExecution>) {
-        let lease = Some(LeaseProof {
-            worker: self.key.worker.to_string(),
-            epoch: self.key.epoch,
-            secret: self.key.secret.bytes().to_vec(),
-            granted_revision: self.key.granted_revision,
-        });
+        let lease = Some(proof(&self.key));
         match &self.id {
             None => (lease, None),
             Some(id) => (None, Some(NamedExecution { lease, id: id.clone() })),
@@ -364,6 +377,10 @@ impl Execution {
     /// The agent's refusal. One that knows no ids misses the lease, which is in a field that it does not know.
     fn refusal(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
+        if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
+            let message = format!("the agent of {} runs an earlier release, which knows no visits", self.key.worker);
+            return Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
+        }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
         }
@@ -429,6 +446,11 @@ impl Execution {
             *reach = found;
         }
     }
+}
+
+pub(crate) fn proof(key: &LeaseKey) -> LeaseProof {
+    let (worker, secret) = (key.worker.to_string(), key.secret.bytes().to_vec());
+    LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
 /// A program that no machine has, for agents that know only commands.

@@ -35,6 +35,7 @@ mod connections;
 pub mod endpoints;
 mod error;
 pub mod execution;
+pub mod jobs;
 mod lease;
 mod name;
 pub mod pipe;

@@ -158,6 +158,14 @@ calls! {
         ListReturnsRequest => list_returns, ListReturnsResponse;
         GetRequestOutcomeRequest => get_request_outcome, GetRequestOutcomeResponse;
     }
+    v1::job_service_client::JobServiceClient<Channel> {
+        GetJobRequest => get_job, GetJobResponse;
+        ListEndedJobsRequest => list_ended_jobs, ListEndedJobsResponse;
+        StopJobRequest => stop_job, StopJobResponse;
+        VisitJobRequest => visit_job, VisitJobResponse;
+        CheckVisitRequest => check_visit, CheckVisitResponse;
+        GetJobOutputRequest => get_job_output, GetJobOutputResponse;
+    }
     v1::agent_service_client::AgentServiceClient<Channel> {
         OpenSessionRequest => open_session, OpenSessionResponse;
         HeartbeatRequest => heartbeat, HeartbeatResponse;
@@ -243,6 +251,7 @@ paged! {
     ListPoolsRequest pools;
     ListWorkersRequest workers;
     ListReturnsRequest returns;
+    ListEndedJobsRequest jobs;
     ListJobKeysRequest job_keys;
     ListWaitersRequest waiters;
     ListAccountsRequest accounts;

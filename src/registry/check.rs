@@ -38,6 +38,10 @@ impl State {
         for (id, worker) in self.workers.iter() {
             self.check_worker(id, worker).map_err(|why| format!("worker {id}: {why}"))?;
         }
+        for (id, visits) in self.visits.iter() {
+            let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
+            hold(fits, || format!("{id} has too many visits, or is no worker"))?;
+        }
         self.check_tokens()?;
         self.check_agents()?;
         self.check_accounts()?;

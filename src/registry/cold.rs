@@ -1,4 +1,4 @@
-//! Cold rows: events, returns, runs and evidence. Their content lives only in the durable copy; here are their keys and
+//! Cold rows: events, returns, runs, ended jobs and evidence. Their content lives only in the durable copy; here are their keys and
 //! hashes, which the digest and the retention need.
 //!
 //! Invariants
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use crate::changes::{Changes, hash_of};
 use crate::event::{Event, ReturnResult};
 use crate::id::{ReceiptDigest, Revision, Token, WorkerId};
+use crate::job::{EndedJob, JobEnd};
 use crate::limits;
 use crate::plan::Evidence;
 use crate::row::{self, ReturnRow, RowError, RunRow, Table as Tag};
@@ -47,10 +48,23 @@ struct Return {
     /// Of its row as it was encoded last.
     hash: HashBytes,
     runs: Runs,
+    /// Of the row of the job before it.
+    job: HashBytes,
+    job_failed: bool,
 }
 
-/// Where a return that has ended stands in the order in which they are trimmed: whether it failed, when it ended, and its id.
-type Ended = (bool, LogTime, Token);
+/// How much people will ask about a return. Where there are too many, the lower go first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Interest {
+    Fine,
+    JobFailed,
+    Failed,
+}
+
+const INTERESTS: [Interest; 3] = [Interest::Fine, Interest::JobFailed, Interest::Failed];
+
+/// Where a return that has ended stands in the order in which they are trimmed: by interest, when it ended, and its id.
+type Ended = (Interest, LogTime, Token);
 
 /// Returns that are being taken in. Keys of runs begin with what those of their returns have, so both come in the same order.
 #[derive(Debug, Clone, Default)]
@@ -58,6 +72,8 @@ struct Loading {
     returns: Vec<(Token, Option<Ended>, Return)>,
     /// The place of the return that the last run belongs to.
     at: usize,
+    /// Ended jobs by their returns, each with whether it failed.
+    jobs: BTreeMap<Token, (HashBytes, bool)>,
 }
 
 /// Keys and hashes of cold rows.
@@ -65,9 +81,11 @@ struct Loading {
 pub(crate) struct Cold {
     events: BTreeMap<Revision, Batch>,
     events_count: u64,
-    /// Returns that have begun and have a row or closed runs: most end before they have either.
+    /// Returns that have begun and have a row, a job or closed runs.
     open: BTreeMap<Token, Return>,
     ended: BTreeMap<Ended, Return>,
+    /// How many of them are [`Interest::JobFailed`].
+    failed_jobs: usize,
     evidence: BTreeMap<WorkerId, RowHash>,
     /// Returns that have begun since the digest was settled. Those that are still open then count as their workers' rows have them.
     begun: Vec<(WorkerId, Token)>,
@@ -91,7 +109,12 @@ impl Runs {
 impl Return {
     /// One without a row.
     fn new(worker: &WorkerId) -> Self {
-        Self { worker: worker.clone(), hash: [0; 16], runs: Runs::default() }
+        Self { worker: worker.clone(), hash: [0; 16], runs: Runs::default(), job: [0; 16], job_failed: false }
+    }
+
+    /// Its place, from that which its own row gives it.
+    fn place(&self, (interest, at, id): Ended) -> Ended {
+        (if self.job_failed { interest.max(Interest::JobFailed) } else { interest }, at, id)
     }
 }
 
@@ -123,6 +146,14 @@ impl Cold {
         self.begun.push((worker.clone(), return_id));
     }
 
+    /// Writes the job that a return follows, which has just begun.
+    pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
+        let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
+        self.moved = self.moved.wrapping_add(hash);
+        let (hash, job_failed) = (hash.to_le_bytes(), job.end != JobEnd::Succeeded);
+        self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
+    }
+
     /// Writes a return that ends with the run that was closed last.
     pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
         let mut memory = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
@@ -131,7 +162,9 @@ impl Cold {
         self.moved = self.moved.wrapping_sub(before).wrapping_add(hash);
         memory.hash = hash.to_le_bytes();
         memory.runs.push(last);
-        self.ended.insert(ended(row).expect("it has ended"), memory);
+        let place = memory.place(ended(row).expect("it has ended"));
+        self.failed_jobs += usize::from(place.0 == Interest::JobFailed);
+        self.ended.insert(place, memory);
     }
 
     /// Writes a closed run, with its report as [`row::append_run`] takes it. It is to be given to the end of its return, or to
@@ -174,7 +207,7 @@ impl Cold {
     /// Takes in a row of the durable copy; names are shared with the workers' rows that are there. `None` where the key is not
     /// one of these tables.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
-        let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence];
+        let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
         Some(self.take_in(table, key, value, workers))
     }
@@ -189,14 +222,17 @@ impl Cold {
             self.note_events(revision, Batch { at, count, hash });
         } else if table == Tag::Return {
             let row = row::decode_return(value)?;
-            let worker = workers.get(&row.worker).map_or_else(|| row.worker.clone(), |worker| worker.id.clone());
-            let memory = Return { worker, hash: hash.to_le_bytes(), runs: Runs::default() };
+            let worker = workers.get(&row.worker).map_or(&row.worker, |worker| &worker.id);
+            let memory = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
             self.loading.returns.push((row.return_id, ended(&row), memory));
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
             let runs = self.loading.runs_of(Token(id));
             let runs = runs.ok_or_else(|| RowError(format!("run {run} does not follow return {id}")))?;
             runs.push((Token(run), hash.to_le_bytes()));
+        } else if table == Tag::Job {
+            let (id, job) = row::decode_ended_job(key, value)?;
+            self.loading.jobs.insert(id, (hash.to_le_bytes(), job.end != JobEnd::Succeeded));
         } else {
             self.evidence.insert(parts.worker().ok_or_else(malformed)?, hash);
         }
@@ -205,14 +241,16 @@ impl Cold {
 
     /// Orders the returns that were taken in: those that are open, and those that have ended.
     pub(crate) fn loaded(&mut self) {
-        let Loading { returns, .. } = std::mem::take(&mut self.loading);
+        let Loading { returns, jobs, .. } = std::mem::take(&mut self.loading);
         let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
-        for (id, end, memory) in returns {
+        for (id, end, mut memory) in returns {
+            (memory.job, memory.job_failed) = jobs.get(&id).copied().unwrap_or_default();
             match end {
-                Some(end) => ended.push((end, memory)),
+                Some(end) => ended.push((memory.place(end), memory)),
                 None => open.push((id, memory)),
             }
         }
+        self.failed_jobs = ended.iter().filter(|(place, _)| place.0 == Interest::JobFailed).count();
         (self.open, self.ended) = (open.into_iter().collect(), ended.into_iter().collect());
     }
 
@@ -259,15 +297,18 @@ impl Cold {
         last.map(|last| (events, last))
     }
 
-    /// The next ended return beyond its retention: too old, or too many; failed ones go last.
+    /// The ended returns of one interest, the oldest first.
+    fn ended_of(&self, interest: Interest) -> impl Iterator<Item = Ended> {
+        let all = (interest, LogTime(0), Token(0))..=(interest, LogTime::MAX, Token(u64::MAX));
+        self.ended.range(all).map(|(entry, _)| *entry)
+    }
+
+    /// The next ended return beyond its retention: too old, or too many.
     fn return_beyond(&self, now: LogTime, age: Millis, most: usize) -> Option<Ended> {
-        let first_failed = (true, LogTime(0), Token(0));
-        let fine = self.ended.range(..first_failed).map(|(entry, _)| *entry).next();
-        let failed = self.ended.range(first_failed..).map(|(entry, _)| *entry).next();
-        let old = |entry: &Ended| now.since(entry.1) > age;
-        let too_many = self.ended.len() > most;
-        let oldest = fine.filter(old).or(failed.filter(old));
-        oldest.or(if too_many { fine.or(failed) } else { None })
+        let [fine, job_failed, failed] = INTERESTS.map(|interest| self.ended_of(interest).next());
+        let old = [fine, job_failed, failed].into_iter().flatten().find(|entry| now.since(entry.1) > age);
+        let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);
+        old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > most))
     }
 
     /// Whether a trim of returns is worth an entry.
@@ -278,13 +319,10 @@ impl Cold {
 
     /// Rows of ended returns that may be trimmed, counted up to `most` or a little above.
     pub(crate) fn returns_to_trim(&self, now: LogTime, most: usize) -> usize {
-        let first_failed = (true, LogTime(0), Token(0));
-        let old = |(entry, _): &(&Ended, _)| now.since(entry.1) > limits::RETURNS_AGE_MAX;
-        let fine = self.ended.range(..first_failed).take_while(old);
-        let failed = self.ended.range(first_failed..).take_while(old);
+        let old = |interest| self.ended_of(interest).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
         let over = self.ended.len().saturating_sub(limits::RETURNS_MAX);
-        let least = fine.chain(failed).take(most).count().max(over);
-        // One row of its own and one for each run; few have more than one.
+        let least = INTERESTS.into_iter().flat_map(old).take(most).count().max(over);
+        // One row of its own and one for each run; few have more than one. That of its job is not counted, here or below.
         least * 2
     }
 
@@ -294,7 +332,12 @@ impl Cold {
         while rows < limits::TRIM_ROWS_MAX as u32
             && let Some(entry) = self.return_beyond(now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
-            let Return { worker, hash, runs } = self.ended.remove(&entry).expect("it was there a moment ago");
+            let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
+            self.failed_jobs -= usize::from(entry.0 == Interest::JobFailed);
+            if job != [0; 16] {
+                to.remove(Tag::Job, |key| key.number(!entry.2.0));
+                self.moved = self.moved.wrapping_sub(u128::from_le_bytes(job));
+            }
             to.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
             self.moved = self.moved.wrapping_sub(u128::from_le_bytes(hash));
             for (run, hash) in runs.iter() {
@@ -361,7 +404,7 @@ impl Cold {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
         let hashes = |memory: &Return| {
             let runs = memory.runs.iter().map(|(_, hash)| hash);
-            runs.fold(u128::from_le_bytes(memory.hash), u128::wrapping_add)
+            runs.chain([memory.hash, memory.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
         };
         let returns = self.ended.values().chain(self.open.values()).map(hashes);
         let to_come = self.movement(workers).wrapping_sub(self.moved);
@@ -386,13 +429,14 @@ fn hash_open(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
 
 /// The place of a return that has ended.
 fn ended(row: &ReturnRow) -> Option<Ended> {
-    row.end.as_ref().map(|end| (failed(&end.result), end.ended.at, row.return_id))
+    row.end.as_ref().map(|end| (interest(&end.result), end.ended.at, row.return_id))
 }
 
-/// Whether a return's end is one that people will ask about.
-fn failed(result: &ReturnResult) -> bool {
+fn interest(result: &ReturnResult) -> Interest {
     match result {
-        ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => false,
-        ReturnResult::Failed(_) | ReturnResult::Lost => true,
+        ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => {
+            Interest::Fine
+        }
+        ReturnResult::Failed(_) | ReturnResult::Lost => Interest::Failed,
     }
 }

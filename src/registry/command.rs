@@ -19,6 +19,7 @@ use crate::id::{
     AccountId, AgentId, ClusterId, JobId, PoolId, ReplicaId, RequestId, Revision, SecretHash, SessionId, Token,
     WaiterId, WorkerId,
 };
+use crate::job::{LiveJob, Visitor};
 use crate::lease::{JobOutcome, Renewal};
 use crate::limits;
 use crate::plan::EncodedReceipt;
@@ -275,6 +276,24 @@ pub enum Command {
         /// Its token when that was seen.
         token: Token,
     },
+    /// End a job's lease or its waiting, and nothing else: the worker stays in use. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    StopJob {
+        /// The job.
+        job: LiveJob,
+        /// Who asks.
+        actor: Arc<str>,
+        /// Why.
+        reason: Arc<str>,
+    },
+    /// Let somebody into a job without its lease. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    VisitJob {
+        /// The job's worker.
+        worker: WorkerId,
+        /// The job's id, for the event.
+        job: JobId,
+        /// Who, and for what.
+        visitor: Box<Visitor>,
+    },
 }
 
 impl Command {
@@ -284,6 +303,7 @@ impl Command {
             Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
+            Self::StopJob { .. } | Self::VisitJob { .. } => limits::JOBS_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

@@ -361,6 +361,17 @@ pub enum Note {
         /// Which worker reported it.
         by: WorkerId,
     },
+    /// Somebody was let into a job that it has or had, without the job's lease.
+    JobVisited {
+        /// The job's lease.
+        epoch: Token,
+        /// The job.
+        job: JobId,
+        /// Who.
+        actor: Arc<str>,
+        /// To run commands; else only to read.
+        enters: bool,
+    },
 }
 
 /// The end of a return.

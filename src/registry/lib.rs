@@ -37,6 +37,7 @@ pub mod group;
 pub mod health;
 pub mod id;
 mod index;
+pub mod job;
 pub mod lease;
 pub mod limits;
 pub mod lineage;

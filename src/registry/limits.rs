@@ -82,7 +82,9 @@ pub const EVENTS_SLACK: usize = EVENTS_MAX / 100;
 /// Age at which ended returns are trimmed: last night's can be looked at in the morning.
 pub const RETURNS_AGE_MAX: Millis = Millis::hours(24);
 /// Ended returns kept at most, with their runs and receipts; failed ones go last.
-pub const RETURNS_MAX: usize = 100_000;
+pub const RETURNS_MAX: usize = if cfg!(test) { 400 } else { 100_000 };
+/// So many of them go after all others because their jobs failed. Not more: a return that has just ended is still asked for.
+pub const FAILED_JOBS_KEPT: usize = RETURNS_MAX / 2;
 /// Ended returns above the bound before they are trimmed.
 pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;
 /// Job keys of a pool that something counts against. Each took a worker that a job left dirty, so that many are an attack;
@@ -111,6 +113,12 @@ pub const ACCOUNTS_LEVEL: u32 = 2;
 pub const CACHES_LEVEL: u32 = 3;
 /// From this feature level on pools have fresh roots.
 pub const ROOTS_LEVEL: u32 = 3;
+/// From this feature level on ended jobs are remembered, and jobs can be stopped and visited.
+pub const JOBS_LEVEL: u32 = 3;
+/// How long a visit lasts.
+pub const VISIT: Millis = Millis::hours(1);
+/// Visits that a worker remembers, ended ones included: they are one row, which is written with each.
+pub const VISITS_PER_WORKER_MAX: usize = if cfg!(test) { 3 } else { 64 };
 /// Workers of a pool that are checked again in the entry that changes its fresh root. Others get it with their next job.
 pub const ROOT_RECHECKS_MAX: usize = 10_000;
 /// Caches that a worker remembers: more than most disks hold.

@@ -104,6 +104,8 @@ impl StateLoader {
             put(&mut state.teams, parts.text().map(AccountId), row)
         } else if is(Tag::Warm) {
             put(&mut state.warm, parts.worker(), row)
+        } else if is(Tag::Visit) {
+            put(&mut state.visits, parts.worker(), row)
         } else {
             return None;
         })
@@ -165,6 +167,7 @@ impl State {
         self.accounts.loaded();
         self.teams.loaded();
         self.warm.loaded();
+        self.visits.loaded();
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
         self.deadlines = Ends::of(self.workers.iter_slots().filter_map(end));
         self.cold.loaded();
@@ -243,6 +246,7 @@ impl State {
             self.accounts.sum(),
             self.teams.sum(),
             self.warm.sum(),
+            self.visits.sum(),
             self.cold.sum(&self.workers),
         ];
         sums.into_iter().fold(0, u128::wrapping_add)

@@ -165,6 +165,13 @@ pub enum Outcome {
         /// Its name.
         account: AccountId,
     },
+    /// The visit has begun.
+    JobVisited {
+        /// The worker.
+        worker: WorkerId,
+        /// The job's lease.
+        epoch: Token,
+    },
 }
 
 /// A lease as it was given.
@@ -321,6 +328,7 @@ impl fmt::Display for Outcome {
             }
             Self::AccountMade { account } => write!(f, "account made {account}"),
             Self::AccountRemoved { account } => write!(f, "account removed {account}"),
+            Self::JobVisited { worker, epoch } => write!(f, "job visited {worker} epoch={epoch}"),
         }
     }
 }

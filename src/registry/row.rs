@@ -19,6 +19,7 @@ use crate::codec::{append, copy, take};
 use crate::event::{Event, ReturnResult};
 use crate::failure_policy::{JobKey, JobKeyId};
 use crate::id::{AccountId, AgentId, JobId, PoolId, ReceiptDigest, Revision, SessionId, Token, WaiterId, WorkerId};
+use crate::job::EndedJob;
 use crate::lease::JobOutcome;
 use crate::plan::{Evidence, Receipt};
 use crate::pool::Pool;
@@ -70,6 +71,8 @@ pub enum Table {
     Warm = 17,
     /// The team of an account that was given one.
     Team = 18,
+    /// The last visits to a worker's jobs.
+    Visit = 19,
     /// Cold: the events of an entry, by revision.
     Event = 32,
     /// Cold: returns by (worker, return).
@@ -78,6 +81,8 @@ pub enum Table {
     Run = 34,
     /// Cold: the evidence of a worker's Maintenance.
     Evidence = 35,
+    /// Cold: ended jobs by their returns, the newest first.
+    Job = 36,
 }
 
 /// One return, written when it ends, and before that only if rows are taken while it is open.
@@ -218,6 +223,17 @@ pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
 /// The key of the evidence of a worker's Maintenance.
 pub fn evidence_key(worker: &WorkerId) -> Vec<u8> {
     key(Table::Evidence, |key| key.worker(worker))
+}
+
+/// The key of the job that a return has followed. The token is inverted, so that a list begins with the newest.
+pub fn ended_job_key(return_id: Token) -> Vec<u8> {
+    key(Table::Job, |key| key.number(!return_id.0))
+}
+
+/// An ended job and its return, from its row.
+pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
+    let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("key is malformed".into()))?;
+    Ok((Token(!u64::from_be_bytes(*inverted)), decode(value)?))
 }
 
 /// A worker from its row's value.

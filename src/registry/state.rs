@@ -25,6 +25,7 @@ use crate::failure_policy::{Breaker, Culprit, JobKey, JobKeyId, bounds};
 use crate::group::{Group, Mark};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Token, WaiterId, WorkerId};
 use crate::index::{Index, IndexKeys, deadline};
+use crate::job::Visit;
 use crate::limits;
 use crate::lineage::Lineage;
 use crate::mutant::Mutant;
@@ -67,6 +68,8 @@ pub struct State {
     pub(crate) teams: Table<AccountId, Arc<str>>,
     /// The caches that a worker has had lately, the newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
+    /// The last visits to a worker's jobs, the oldest first.
+    pub(crate) visits: Table<WorkerId, Vec<Visit>>,
     pub(crate) cold: Cold,
     pub(crate) index: Index,
     /// Classes that fit a selector, by pool: a memory of answers, without influence on them.
@@ -127,6 +130,7 @@ impl Default for State {
             accounts: Table::new(Tag::Account),
             teams: Table::new(Tag::Team),
             warm: Table::new(Tag::Warm),
+            visits: Table::new(Tag::Visit),
             cold: Cold::default(),
             index: Index::default(),
             answers: BTreeMap::new(),
@@ -174,6 +178,7 @@ impl State {
             self.accounts.write(to),
             self.teams.write(to),
             self.warm.write(to),
+            self.visits.write(to),
             self.cold.settle(&self.workers, &mut self.buffer),
         ];
         self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
@@ -202,6 +207,7 @@ impl State {
             self.accounts.changes_count(),
             self.teams.changes_count(),
             self.warm.changes_count(),
+            self.visits.changes_count(),
         ];
         self.pending.len() + self.cold.changes_count() + hot.into_iter().sum::<usize>()
     }
@@ -226,6 +232,7 @@ impl State {
             self.accounts.movement(),
             self.teams.movement(),
             self.warm.movement(),
+            self.visits.movement(),
             self.cold.movement(&self.workers),
         ];
         Digest(moves.into_iter().fold(self.sum, u128::wrapping_add).to_be_bytes())
@@ -286,6 +293,7 @@ impl State {
             self.accounts.settle(buffer),
             self.teams.settle(buffer),
             self.warm.settle(buffer),
+            self.visits.settle(buffer),
             self.cold.settle(&self.workers, buffer),
         ];
         self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
@@ -351,6 +359,7 @@ impl State {
         self.index.unlist_worker(&worker.agent, id);
         self.move_worker((slot, id), Some(IndexKeys::of(&worker)), None);
         self.warm.remove(id);
+        self.visits.remove(id);
         self.forget_agent(&worker.agent);
     }
 

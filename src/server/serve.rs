@@ -24,6 +24,7 @@ use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;
 use remuda_wire::v1::cluster_service_server::ClusterServiceServer;
 use remuda_wire::v1::event_service_server::EventServiceServer;
+use remuda_wire::v1::job_service_server::JobServiceServer;
 use remuda_wire::v1::lease_service_server::LeaseServiceServer;
 use remuda_wire::v1::pool_service_server::PoolServiceServer;
 use remuda_wire::v1::worker_service_server::WorkerServiceServer;
@@ -40,6 +41,7 @@ use crate::service::access::AccessService;
 use crate::service::agent::AgentService;
 use crate::service::cluster::ClusterService;
 use crate::service::event::EventService;
+use crate::service::job::JobService;
 use crate::service::lease::LeaseService;
 use crate::service::middleware::{CallMiddleware, Party};
 use crate::service::pool::PoolService;
@@ -78,7 +80,7 @@ mod limits {
 pub const SOCKET: &str = "admin.sock";
 
 /// The services' names in the health protocol; the empty one is the whole server.
-const SERVICES: [&str; 9] = [
+const SERVICES: [&str; 10] = [
     "",
     "remuda-readiness",
     "remuda.v1.PoolService",
@@ -88,6 +90,7 @@ const SERVICES: [&str; 9] = [
     "remuda.v1.AgentService",
     "remuda.v1.ClusterService",
     "remuda.v1.AccessService",
+    "remuda.v1.JobService",
 ];
 
 /// Keeps the health protocol in line with readiness until the replica closes.
@@ -128,7 +131,8 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
         .add_service(EventServiceServer::new(EventService::new(replica.clone())))
         .add_service(AgentServiceServer::new(AgentService::new(replica.clone())))
         .add_service(ClusterServiceServer::new(ClusterService::new(replica.clone())))
-        .add_service(AccessServiceServer::new(AccessService::new(replica.clone())));
+        .add_service(AccessServiceServer::new(AccessService::new(replica.clone())))
+        .add_service(JobServiceServer::new(JobService::new(replica.clone())));
     if replica.settings.reflection {
         let builder = || {
             tonic_reflection::server::Builder::configure()

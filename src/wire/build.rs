@@ -16,8 +16,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/agent.proto",
         "remuda/v1/cluster.proto",
         "remuda/v1/access.proto",
+        "remuda/v1/job.proto",
         "remuda/v1/log.proto",
         "remuda/agent/v1/execution.proto",
+        "remuda/agent/v1/output.proto",
         "remuda/agent/v1/copy.proto",
         "remuda/agent/v1/project.proto",
     ];

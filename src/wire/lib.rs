@@ -44,3 +44,6 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 /// The descriptors of `remuda.raft.v1`. Never in reflection.
 pub const PEER_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/peers.bin"));
+
+/// What the secret of a visit begins with. So an agent knows that it is to ask the cluster, and a client that it holds no lease.
+pub const VISIT_PREFIX: &[u8] = b"visit:";

@@ -176,6 +176,21 @@ reasons! {
     EXECUTION_NOT_FOUND NotFound Absent 0
         "No command was started under this lease, or with this id, or its files have already been cleaned up."
         "Start a command first. If the lease has ended, acquire another worker."
+    JOB_NOT_FOUND NotFound Absent 0
+        "There is no such job, or it has ended and the call is for one that waits or runs."
+        "`remuda jobs` lists them. Ended jobs are known for a day, and at most 100,000 of them."
+    OUTPUT_NOT_KEPT NotFound Absent 0
+        "The job's host has nothing of it: it ran no command, or the host keeps no output, or not for so long."
+        "See `keep_output_seconds` and `job_output_bytes` of the host's agent."
+    HOST_UNREACHABLE FailedPrecondition Absent 0
+        "The host that has the job's output does not answer, or this replica cannot reach it."
+        "Try `remuda logs`, which goes to the host itself, or wait until the host is back."
+    ACCOUNTS_NOT_REQUIRED FailedPrecondition Absent 0
+        "This cluster does not know who calls, so only a job's own lease opens it."
+        "Type the command as the user and on the machine that started the job, or have the cluster require accounts."
+    VISIT_ENDED PermissionDenied Absent 0
+        "The visit to this job has ended: after an hour, with its account, or since the cluster did not confirm it."
+        "Type the command again."
     TOO_MANY_EXECUTIONS ResourceExhausted Absent 0
         "As many commands as a lease may have were started under this one."
         "Run several commands as one, for example with `sh -c`, or return the worker and acquire another one."

@@ -88,6 +88,24 @@ fn a_job_outlives_its_agent_and_a_full_disk_ends_with_it() -> Result<()> {
     host.shows_apart(&lines, "kept\nNo space left\nroom\n")
 }
 
+/// Output that is kept makes room when the disk is short, but not that of a detached job which nobody has read.
+#[test]
+fn a_full_disk_costs_neither_last_words_nor_unread_output_nor_the_worker() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = format!(
+        r#"{ON_A_DISK}
+        remuda run -d --job night -- echo unread > /dev/null
+        remuda run --wait-clean --job full -- sh -c 'echo first; cat /dev/zero > /etc/fill; echo last words; exit 3' > /dev/null 2>&1
+        remuda logs -f full 2> /dev/null | grep -v cat:; remuda jobs full | head -n 1
+        remuda run --wait-clean --job loud -- head -c 40000000 /dev/zero > /dev/null; remuda logs loud | wc -c
+        fallocate -l $(($(df -B 1 --output=avail ~/disk | tail -n 1) - 4000000)) ~/disk/of-somebody-else
+        remuda run --wait-clean -- echo short; job 'head -c 20000000 /dev/zero > /etc/fill && echo room'
+        remuda logs loud 2>&1 | head -n 1; remuda logs night"#
+    );
+    let shown = "first\nlast words\nfull failed with status 3 after {}\n40000000\nshort\nroom\nerror: {}\nunread\n";
+    host.shows_apart(&lines, shown)
+}
+
 /// The disk takes no more writes and loses what was not synced; every process of the host's is killed.
 #[test]
 fn after_a_power_cut_the_template_is_whole_and_the_job_is_gone() -> Result<()> {

@@ -63,6 +63,11 @@ fn a_job_is_root_of_a_machine_of_its_own() -> Result<()> {
             "w-1\n1\n",
         ),
         (
+            "a detached job leaves output and results",
+            "remuda run -d --job night --fetch out -- sh -c 'echo made | tee out; chmod 600 out'; remuda logs -f night; remuda fetch; cat out",
+            "night\nmade\nout\nmade\n",
+        ),
+        (
             "a job declares its worker unfit",
             "job 'echo broken > $REMUDA_OUTCOME' 2> /dev/null; fact state; remuda worker resume w-1 > /dev/null; free",
             "Maintenance\n",

@@ -82,8 +82,8 @@ fn a_job_that_waits_says_what_for() -> Result<()> {
             "remuda run --job test-1 --wait 1m -- true & when 'remuda jobs | grep test-1'
             typed 'remuda jobs' | tr -s ' '; typed 'remuda jobs test-1' | head -n 1; remuda jobs build-7 | head -n 2
             remuda jobs -o jsonl | wc -l; kill $!; wait; when 'remuda jobs | grep -c waiting | grep -x 0'",
-            "JOB STATE WORKER SINCE BY ABOUT\ntest-1 waiting default {}s {} place 1{}\nbuild-7 running default/w-1 {}\n\
-             test-1 has waited for a worker of default for {}s: place 1. 1 in use.\nbuild-7 has run for {}.\n  worker    default/w-1 on {}\n2\n",
+            "JOB STATE WORKER SINCE TOOK BY ABOUT\ntest-1 waiting default {}s {} place 1{}\nbuild-7 running default/w-1 {}\n\
+             test-1 has waited for a worker of default for {}s: place 1. 1 in use.\nbuild-7 has run for {}.\n  worker {}default/w-1 on {}\n2\n",
         ),
         (
             "names stay whole in a narrow table, and all of it in a pipe (rocky-data/rocky#2025)",

@@ -1,4 +1,4 @@
-//! Deletes what cleaning has set aside and closed, beside later jobs.
+//! Deletes what cleaning has set aside and closed, and kept output beyond its bounds, beside later jobs.
 //!
 //! The folders are found by their names, whichever agent process has set them aside, so that nothing is to be remembered.
 //!
@@ -28,11 +28,15 @@ use crate::roots;
 /// How long btrfs may take to count what was deleted as free.
 const FREEING: Duration = Duration::from_secs(2);
 
+/// How often it is looked whether kept output is too old, while no job ends.
+const AGEING: Duration = Duration::from_secs(60);
+
 /// Deletes whenever it is asked to, and at once what is there already, until `stop`.
 pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
         let deleted = tokio::task::spawn_blocking(move || {
+            host.archive().trim(|| Ok(false))?;
             delete(&host, &control, Walker::resting)?;
             // Only now has the last root let go of its template.
             if roots::discard_unused(&host)? { delete(&host, &control, Walker::resting) } else { Ok(()) }
@@ -47,6 +51,7 @@ pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop
         }
         tokio::select! {
             () = asked.notified() => {}
+            () = tokio::time::sleep(AGEING) => {}
             () = stop.cancelled() => {}
         }
     }
@@ -102,6 +107,7 @@ pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Resu
         wait_for_btrfs(&state, least, control)?;
         if stays_short()? {
             caches::make_room(host, control, stays_short)?;
+            host.archive().trim(stays_short)?;
             stays_short()?;
         }
         Ok(())

@@ -22,6 +22,7 @@ use crate::os::mounts::Stacks;
 use crate::processes::{Control, Scope, StepError, Tally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::roots::Templates;
+use crate::supervisor::commands;
 use crate::{failpoint, folders, mutant, processes};
 
 /// Between two tries of a step.
@@ -230,6 +231,7 @@ impl BlockingStep {
                 failpoint::hit("agent.clean.before_files");
                 let claim = marker::note_before_removal(roots, run);
                 caches::keep(roots, run, self.cache_bytes, tally);
+                commands::keep(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 if let Some(claim) = claim {
                     // On a full disk there is room for it only now.
@@ -272,6 +274,7 @@ impl BlockingStep {
             }
             Kind::Reset => {
                 // The agent's own part; what the reset was for is its own to see to, and the last look's.
+                commands::keep(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 files::remove_temporaries(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
             }

@@ -9,6 +9,7 @@
 //! <state>/users.json                         the users of the workers' jobs (see `user_ids`)
 //! <state>/l/, <state>/t/                     short ways to the folders of jobs (see `short_paths`)
 //! <state>/templates/                         what fresh roots are made from (see `roots`)
+//! <state>/jobs/                              commands and output of ended jobs (see `archive`)
 //! <state>/mounted.json                       mounts at the workers' folders that were there before their first job
 //! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<what is being removed>
 //!                                              executions/<id>/{...records}
@@ -37,6 +38,7 @@ use crate::os::mounts::Stacks;
 use crate::os::{cgroup, memory_limit, record};
 use crate::sandbox::{JobDefaults, Launcher};
 
+pub(crate) mod archive;
 pub mod capability;
 mod covers;
 mod detection;
@@ -49,6 +51,7 @@ mod root_ids;
 mod short_paths;
 mod user_ids;
 
+use archive::Archive;
 use capability::{Capabilities, Switches};
 use covers::locked;
 use detection::Detection;
@@ -86,6 +89,7 @@ pub struct Host {
     memory_groups: Option<PathBuf>,
     /// How far the replicas are, as the agent's heartbeats tell.
     distance: Arc<Distance>,
+    archive: Archive,
 }
 
 /// What must be the same after a restart.
@@ -133,6 +137,7 @@ impl Host {
         let given = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
         let known = Mutex::default();
         let host = Self {
+            archive: Archive::new(&state, launcher.output_bytes(), switches.job_defaults().output_kept),
             state,
             switches: switches.clone(),
             detection,
@@ -208,6 +213,17 @@ impl Host {
     /// The agent's own folder.
     pub(crate) fn state(&self) -> &Path {
         &self.state
+    }
+
+    /// What is kept of ended jobs.
+    pub(crate) fn archive(&self) -> &Archive {
+        &self.archive
+    }
+
+    /// Whether ended jobs go there. Not where the next one could read them: it has the agent's user, and sees the agent's folder.
+    pub(crate) fn keeps_output(&self) -> bool {
+        let Capabilities { own_uid, namespaces, .. } = self.capabilities();
+        (*own_uid || *namespaces) && !self.job_defaults().output_kept.is_zero()
     }
 
     /// Whether jobs are kept from gaining rights: always, unless the operator wants them to be the agent's user in full.

@@ -39,6 +39,11 @@ impl DiskUsage {
         })
     }
 
+    /// Without so many bytes and inodes, which the agent itself keeps.
+    pub(crate) fn without(self, (bytes, inodes): (u64, u64)) -> Self {
+        Self { bytes: self.bytes.saturating_sub(bytes), inodes: self.inodes.saturating_sub(inodes) }
+    }
+
     /// Where it has grown by more than it may, in words.
     pub(crate) fn beyond(self, before: Self, growth: DiskGrowth) -> Vec<String> {
         let kinds =

@@ -199,7 +199,7 @@ impl HostSnapshot {
             }
             // What waits to be deleted is no growth, and how much it is nobody knows.
             if wanted.growth.is_bounded() && !aside::is_anything(roots.host())? {
-                around.room = Some(DiskUsage::at(&roots.folder())?);
+                around.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
             }
         }
         Ok(around)

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::OnceLock;
 use std::thread::available_parallelism;
+use std::time::Duration;
 
 use crate::config::{AgentConfig, WorkerConfig};
 
@@ -26,6 +27,8 @@ pub(crate) struct JobDefaults {
     processes: Option<u64>,
     /// Bytes of memory of one worker's jobs; none for the host's.
     pub(crate) memory: Option<u64>,
+    /// How long commands and output are kept after a job.
+    pub(crate) output_kept: Duration,
     env: BTreeMap<String, String>,
     groups: Vec<u32>,
     /// What single workers have beyond that, by name.
@@ -47,6 +50,7 @@ impl JobDefaults {
         Ok(Self {
             processes: config.job_processes,
             memory: config.job_memory_bytes,
+            output_kept: Duration::from_secs(config.keep_output_seconds),
             env: config.env.clone(),
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,

@@ -15,6 +15,7 @@
 //!                  control     a fifo: a byte is a signal's number, 0 for "look again", or "close this output"
 //!                  in.read     the job has read some of its input; in.end: there will be no more
 //!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's own
+//!                  detached.json   the lease's secret, where the agent renews and returns it
 //!                  rooms.json, namespaces      what further executions share with the first
 //! ```
 //! These are the records of the lease's own command. Those of an execution with an id are in a folder of its own (see
@@ -51,6 +52,7 @@ use crate::sandbox::{Containment, HelperTask, RootSpec};
 
 mod changes;
 mod claim;
+pub(crate) mod commands;
 mod consumer;
 pub(crate) mod executions;
 pub(crate) mod finished;
@@ -127,7 +129,14 @@ pub struct JobSpec {
     pub no_cache: bool,
     /// The fresh root that the lease gets, unless it has begun without.
     pub root: Option<RootSpec>,
+    /// SHA-256 of the lease's secret.
+    pub secret_sha256: Vec<u8>,
+    /// For a visitor's command: what its processes have in [`VISIT_MARK`].
+    pub visit: Option<String>,
 }
+
+/// The variable by which the processes of a visit are known.
+pub(crate) const VISIT_MARK: &str = "REMUDA_VISIT";
 
 /// What came of starting a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

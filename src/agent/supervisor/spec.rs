@@ -21,7 +21,7 @@ use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, TerminalSize, terminal};
+use super::{JobSpec, TerminalSize, VISIT_MARK, commands, terminal};
 use crate::config::is_reserved_variable;
 use crate::host::{Lease, MARK, Roots, ShortPaths, outcome_file, reach};
 use crate::os::process::Id;
@@ -42,6 +42,9 @@ const XDG: [(&str, &str); 4] = [
 
 /// What is kept of a terminal's output: who presses Ctrl-C must not wait until what was printed before has arrived.
 const TERMINAL_BYTES: u64 = 1 << 20;
+
+/// The results of a detached job are output that nobody reads until later. They may be so many times as large as any other.
+const RESULTS_STREAMS: u64 = 8;
 
 /// What the agent's helper does where it would have become the command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,10 +69,13 @@ pub(crate) struct Spec {
     pub(super) digest: String,
     pub(super) job: String,
     pub(super) boot_id: String,
-    command: Vec<String>,
+    /// Of the lease's secret. A record of an older release has none.
+    #[serde(default)]
+    pub(super) secret_sha256: Vec<u8>,
+    pub(super) command: Vec<String>,
     /// What is done with the command's words; none to run them.
     #[serde(default)]
-    helper: Option<HelperWork>,
+    pub(super) helper: Option<HelperWork>,
     env: BTreeMap<String, String>,
     pub(super) input: bool,
     #[serde(default)]
@@ -188,7 +194,8 @@ pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containmen
         (None, None) => lease.ways(),
     };
     let env = environment(lease, job, &folders, &ways, containment.root.as_ref().map(|root| &root.spec))?;
-    let output_bytes = lease.roots().host().launcher().output_bytes();
+    let streams = if lease.execution_id() == Some(commands::RESULTS) { RESULTS_STREAMS } else { 1 };
+    let output_bytes = lease.roots().host().launcher().output_bytes().saturating_mul(streams);
     Ok(Spec {
         worker: lease.roots().worker().to_owned(),
         epoch: lease.epoch(),
@@ -196,6 +203,7 @@ pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containmen
         digest: job.digest.clone(),
         job: job.job.clone(),
         boot_id: process::boot_id()?,
+        secret_sha256: job.secret_sha256.clone(),
         command: job.command.clone(),
         helper: job.helper.clone(),
         env,
@@ -276,6 +284,7 @@ fn environment(
         (MARK, lease.mark()),
     ];
     env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
+    env.extend(job.visit.clone().map(|mark| (VISIT_MARK.to_owned(), mark)));
     Ok(env)
 }
 

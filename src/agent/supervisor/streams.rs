@@ -136,10 +136,14 @@ pub fn output_len(lease: &Lease, stream: Stream) -> io::Result<u64> {
 }
 
 impl Stream {
-    fn path(self, lease: &Lease) -> PathBuf {
-        lease.records().join(match self {
+    pub(super) fn path(self, lease: &Lease) -> PathBuf {
+        lease.records().join(self.name())
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
             Stream::Stdout => "out",
             Stream::Stderr => "err",
-        })
+        }
     }
 }

@@ -14,7 +14,7 @@
 //! Invariants
 //! * A job is started only after its worker's state machine admitted it and that is synced, and only while the lease is
 //!   open.
-//! * Nothing is answered or done under a secret that does not match the lease's hash.
+//! * Nothing is answered or done under a secret that neither matches the lease's hash nor is that of a visit, see `visits`.
 //!
 //! Never here: deciding whether a worker may serve, see `state`; processes, see `supervisor`.
 
@@ -22,6 +22,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use remuda_wire::agent::v1::execution_service_server::ExecutionService;
 use remuda_wire::agent::v1::{
@@ -46,17 +47,21 @@ use crate::worker::{WorkerHandle, Workers, start_job};
 use crate::{failpoint, supervisor};
 
 mod check;
+mod detached;
 mod grant;
 mod input;
+mod logs;
 mod output;
 mod refusal;
 #[cfg(test)]
 mod tests;
+mod visits;
 
 use check::Subject;
 use input::OfferedInput;
 use output::send_output;
 use refusal::{failed, refused};
+use visits::{Visit, Visits};
 
 /// Bounds of executions.
 mod limits {
@@ -94,6 +99,15 @@ pub struct Executions {
     pub closing: CancellationToken,
     /// Ends open attachments when the agent stops.
     pub stop: CancellationToken,
+    /// Those that are in use.
+    pub visits: Arc<Visits>,
+}
+
+/// A command that the caller may reach.
+struct Reached {
+    execution: Lease,
+    /// None for the lease's holder.
+    visit: Option<Arc<Visit>>,
 }
 
 /// Whether the job begun under the facts' epoch is gone: its boot or its folder is, or its supervisor without a record.
@@ -125,37 +139,57 @@ impl Executions {
         Ok(roots.lease(epoch).execution(id))
     }
 
-    /// The lease that is open now, proven to be the caller's.
-    async fn open(&self, proof: &LeaseProof) -> Result<(&WorkerHandle, AssignedLease), Status> {
-        let handle = self.handle(proof)?;
-        let assigned = grant::wait(&self.workers, handle, proof).await?;
-        prove(proof, &assigned)?;
+    /// Goes on with what the agent process before has left: leases that it had taken over, and visitors that nobody watches.
+    pub(crate) async fn resume(&self) {
+        for handle in self.workers.handles() {
+            // A worker whose folder cannot be read has nothing to go on with, and its cleaning says so.
+            let Ok(roots) = self.host.roots(&handle.name) else { continue };
+            for epoch in roots.epochs().unwrap_or_default() {
+                self.end_commands(&handle.name, epoch, supervisor::commands::VISITOR).await;
+                self.take_up(&roots.lease(epoch));
+            }
+        }
+    }
+
+    /// The command that is meant, if the caller is the holder of this lease or a visitor.
+    async fn reach(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
+        let visit = self.visit(proof).await?;
+        let of_visitor = match &visit {
+            Some(visit) => Some(visit.id_of(id)?),
+            None => prove(proof, &assigned.secret_sha256).map(|()| None)?,
+        };
+        Ok(Reached { execution: self.lease(&proof.worker, proof.epoch, of_visitor.as_deref().or(id))?, visit })
+    }
+
+    /// A command of the lease that is open now.
+    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, Reached), Status> {
+        let handle = self.handle(subject.proof)?;
+        let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
+        let reached = self.reach(subject, &assigned).await?;
         if assigned.interrupted {
-            return Err(interrupted(proof));
+            return Err(interrupted(subject.proof));
         }
-        Ok((handle, assigned))
+        Ok((handle, assigned, reached))
     }
 
-    /// An execution of the open lease, proven to be the caller's. It must have been started.
-    async fn running(&self, Subject { proof, id }: Subject<'_>) -> Result<Lease, Status> {
-        let (handle, assigned) = self.open(proof).await?;
-        let lease = self.lease(&handle.name, assigned.epoch, id)?;
-        if execution_state(&lease).await? == ExecutionState::None {
-            return Err(not_found(proof));
+    /// The same, which must have been started.
+    async fn running(&self, subject: Subject<'_>) -> Result<Lease, Status> {
+        let (.., Reached { execution, .. }) = self.open(subject).await?;
+        if execution_state(&execution).await? == ExecutionState::None {
+            return Err(not_found(subject.proof));
         }
-        Ok(lease)
+        Ok(execution)
     }
 
-    /// An execution of the lease that is open, or that was open last: what its job left may still be read.
-    async fn readable(&self, Subject { proof, id }: Subject<'_>) -> Result<Lease, Status> {
-        let handle = self.handle(proof)?;
-        let last = handle.status().borrow().last.clone().filter(|last| last.epoch == proof.epoch);
+    /// A command of the lease that is open, or that was open last: what its job left may still be read.
+    async fn readable(&self, subject: Subject<'_>) -> Result<Reached, Status> {
+        let handle = self.handle(subject.proof)?;
+        let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
         let assigned = match last {
             Some(assigned) => assigned,
-            None => grant::wait(&self.workers, handle, proof).await?,
+            None => grant::wait(&self.workers, handle, subject.proof).await?,
         };
-        prove(proof, &assigned)?;
-        self.lease(&handle.name, proof.epoch, id)
+        self.reach(subject, &assigned).await
     }
 
     /// Asks the worker's state machine for a command that is to be started; the caller has the worker's gate.
@@ -186,6 +220,13 @@ impl Executions {
         Ok(handle.admit_execution(epoch, boot_id).await)
     }
 
+    /// Starts a command in a task of its own: a caller that breaks off must not leave a job half started.
+    fn start_apart(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
+        let service = self.clone();
+        let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
+        Box::pin(async move { starting.await.map_err(|error| failed(&io::Error::other(error)))? })
+    }
+
     /// Starts a command, if the worker's state machine admits it and it has not been started.
     async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
         let Subject { proof, id } = check::execute(&request)?;
@@ -193,13 +234,16 @@ impl Executions {
         if self.closing.is_cancelled() {
             return Err(refusal::stopping());
         }
-        let (handle, assigned) = self.open(&proof).await?;
-        let lease = self.lease(&handle.name, assigned.epoch, id.as_deref())?;
+        let subject = Subject { proof: &proof, id: id.as_deref() };
+        let (handle, assigned, Reached { execution: lease, visit }) = self.open(subject).await?;
         let digest = digest(&request);
         let _gate = handle.gate().await;
         // An agent that ends its jobs waits for those that are being started by then, and looks for no later ones.
         if self.closing.is_cancelled() {
             return Err(refusal::stopping());
+        }
+        if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
+            return Err(visits::ended());
         }
         match self.admit(handle, &lease, &digest).await? {
             // Begun is not yet started, if the agent died between the two; starting twice is the supervisor's to prevent.
@@ -210,6 +254,11 @@ impl Executions {
             JobVerdict::NotYet => return Err(grant::not_seen(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
+        if let Some(detach) = request.detach.clone() {
+            let order =
+                detached::Order { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
+            self.take_over(&lease, order).map_err(|error| failed(&error))?;
+        }
         let (command, helper) = work(&request);
         let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
         let root = root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings)).transpose();
@@ -226,10 +275,17 @@ impl Executions {
             merge_output: request.merge_output,
             folders: assigned.folders,
             cache: assigned.cache,
-            no_cache: request.no_cache,
+            no_cache: request.no_cache && visit.is_none(),
+            secret_sha256: assigned.secret_sha256,
+            visit: visit.map(|visit| visit.mark(&lease)),
         };
         match start_job(&lease, &spec).await {
-            Ok(started) => Ok(started),
+            Ok(started) => {
+                if request.detach.is_some() {
+                    detached::until_spawned(&lease).await;
+                }
+                Ok(started)
+            }
             Err(StartError::Stopped) => Err(grant::stale(&proof, assigned.epoch)),
             Err(StartError::Io(error)) => Err(failed(&error)),
         }
@@ -244,16 +300,13 @@ impl ExecutionService for Executions {
         let lease = request.lease.as_ref().or_else(|| named.and_then(|named| named.lease.as_ref()));
         let (worker, epoch) = lease.map(|l| (l.worker.clone(), l.epoch)).unwrap_or_default();
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
-        // A task of its own: a caller that breaks off must not leave a job half started.
-        let (service, tracker) = (self.clone(), self.workers.context().tasks.clone());
-        let starting = tracker.spawn(async move { service.start(request).await });
-        let started = starting.await.map_err(|error| failed(&io::Error::other(error)))??;
-        let attached = started == StartOutcome::Existing;
+        let (detached, keeps_output) = (request.detach.is_some(), self.host.keeps_output());
+        let attached = self.start_apart(request).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
             tracing::info!(worker, epoch, id, "job started");
         }
-        Ok(Response::new(ExecuteResponse { attached, copies: true }))
+        Ok(Response::new(ExecuteResponse { attached, copies: true, detached, keeps_output }))
     }
 
     type AttachExecutionStream = ReceiverStream<Result<AttachExecutionResponse, Status>>;
@@ -264,14 +317,17 @@ impl ExecutionService for Executions {
     ) -> Result<Response<Self::AttachExecutionStream>, Status> {
         let request = request.into_inner();
         let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let lease = self.readable(subject).await?;
+        let Reached { execution: lease, visit } = self.readable(subject).await?;
         if execution_state(&lease).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
         }
         let (parts, stream) = mpsc::channel(limits::PARTS);
         let (stop, proof) = (self.stop.clone(), subject.proof.clone());
         tokio::spawn(async move {
+            let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
             let sent = tokio::select! {
+                biased;
+                () = visit_ended.cancelled() => Err(visits::ended()),
                 sent = send_output(&lease, request.stdout_offset, request.stderr_offset, &parts) => sent,
                 () = parts.closed() => return,
                 () = stop.cancelled() => Err(refusal::stopping()),
@@ -292,9 +348,8 @@ impl ExecutionService for Executions {
         let (until, mut look) = (Instant::now() + input::PATIENCE, input::LOOK_FIRST);
         loop {
             // The lease may end while the job is waited for.
-            let Subject { proof, id } = check::input(&request)?;
-            let (handle, assigned) = self.open(proof).await?;
-            let lease = self.lease(&handle.name, assigned.epoch, id)?;
+            let subject = check::input(&request)?;
+            let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer(&lease, &offered)).await?;
             let OfferedInput { answer, waits } = offered.ok_or_else(|| not_found(proof))?;
@@ -338,7 +393,7 @@ impl ExecutionService for Executions {
     ) -> Result<Response<GetExecutionResponse>, Status> {
         let request = request.into_inner();
         let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let lease = self.readable(subject).await?;
+        let lease = self.readable(subject).await?.execution;
         let exit = match execution_state(&lease).await? {
             ExecutionState::None => return Err(not_found(subject.proof)),
             ExecutionState::Lost { why } => return Err(lost(&why)),
@@ -377,7 +432,7 @@ impl ExecutionService for Executions {
     ) -> Result<Response<RemoveOutputResponse>, Status> {
         let request = request.into_inner();
         let subject = check::named(request.execution.as_ref())?;
-        let lease = self.readable(subject).await?;
+        let lease = self.readable(subject).await?.execution;
         let until = Instant::now() + limits::ENDING;
         loop {
             let state = execution_state(&lease).await?;
@@ -437,9 +492,9 @@ fn status_of(exit: &Exit) -> ExitStatus {
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
 }
 
-fn prove(proof: &LeaseProof, assigned: &AssignedLease) -> Result<(), Status> {
+fn prove(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
     let hash: [u8; 32] = Sha256::digest(&proof.secret).into();
-    if hash[..] == assigned.secret_sha256[..] {
+    if hash[..] == *secret_sha256 {
         return Ok(());
     }
     let words = "the secret does not belong to this lease";

@@ -35,6 +35,9 @@ pub(crate) enum AccountCommand {
 pub(crate) struct AccountArgs {
     /// Name of the account; `agents/AGENT` for that of an agent
     pub(crate) name: String,
+    /// Stop its jobs, too: one that was detached needs no account to go on
+    #[arg(long)]
+    pub(crate) stop: bool,
 }
 
 #[derive(Debug, Args)]

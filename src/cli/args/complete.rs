@@ -14,11 +14,10 @@ use clap::{CommandFactory as _, Parser as _};
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use remuda_client::{Client, Error};
-use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{ListWaitersRequest, ListWorkersRequest};
 
 use super::{Cli, CompletionsArgs, Context};
 use crate::failure::Failure;
+use crate::jobs::find::{self, Query};
 use crate::{cells, lease_file, names, streams};
 
 /// By this variable the script says that it asks for completions.
@@ -56,11 +55,17 @@ fn with_names(command: clap::Command, above: &str) -> clap::Command {
     let command = command.mut_args(|arg| {
         let names: fn() -> Vec<String> = match arg.get_id().as_str() {
             "pool" if name != "create" => || ask(async |client| names::pools(client).await),
+            "worker" if is_for_holders && ["exec", "shell"].contains(&name.as_str()) => {
+                || [held(), ask(async |client| jobs(client, 0).await)].concat()
+            }
             "worker" if is_for_holders => held,
             "worker" | "workers" => || ask(workers),
             "name" if above == "returns" => || ask(workers),
             "host" => || ask(async |client| names::hosts(client).await),
-            "job" if name == "jobs" => || ask(jobs),
+            "job" if ["jobs", "logs", "fetch"].contains(&name.as_str()) => {
+                || ask(async |client| jobs(client, 100).await)
+            }
+            "jobs" => || ask(async |client| jobs(client, 0).await),
             _ => return arg,
         };
         // Names of jobs are anybody's text, and shells put a completion into the line as it is.
@@ -108,12 +113,10 @@ async fn workers(client: &Client) -> Result<BTreeSet<String>, Error> {
     Ok(names::workers_with(client, "name").await?.iter().flat_map(|worker| both_names(&worker.name)).collect())
 }
 
-async fn jobs(client: &Client) -> Result<BTreeSet<String>, Error> {
-    let queue = client.ask(ListWaitersRequest { page_size: 1000, ..Default::default() }).await?;
-    let states = vec![State::Busy.into()];
-    let busy = client.ask(ListWorkersRequest { states, page_size: 1000, ..Default::default() }).await?;
-    let running = busy.workers.into_iter().filter_map(|worker| Some(worker.lease?.job_id));
-    Ok(queue.waiters.into_iter().map(|waiter| waiter.job_id).chain(running).collect())
+/// Those that wait and run, and so many that have ended.
+async fn jobs(client: &Client, ended: usize) -> Result<BTreeSet<String>, Error> {
+    let jobs = find::list(client, &Query { ended, ..Query::default() }).await?;
+    Ok(jobs.iter().map(|job| job.name().to_owned()).collect())
 }
 
 #[cfg(test)]

@@ -99,6 +99,9 @@ pub(crate) struct RunArgs {
     /// Give the command an empty standard input, and leave the one here alone
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
+    /// Print the job's name and exit once it runs: its host renews the lease, and keeps output and what --fetch names for a day
+    #[arg(short, long, conflicts_with = "wait_clean")]
+    pub(crate) detach: bool,
     /// Exit only when the worker has been cleaned and checked; fail with 125 if it is not clean after 5 minutes
     #[arg(long)]
     pub(crate) wait_clean: bool,
@@ -120,7 +123,8 @@ pub(crate) struct LeaseFileArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct HeldArgs {
-    /// Worker that you hold, as POOL/WORKER or its id; not needed with a lease file, or where you hold only one
+    /// Worker that you hold, as POOL/WORKER or its id; for exec and shell also the name of a job that runs. Not needed with a lease
+    /// file, or where you hold only one
     #[arg(value_name = "WORKER")]
     pub(crate) worker: Option<String>,
     #[command(flatten)]
@@ -174,7 +178,7 @@ pub(crate) struct ShellArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CopyArgs {
-    /// Files and folders to copy: PATH, or WORKER:PATH with a worker that you hold; without a name that of the lease file.
+    /// Files and folders to copy: PATH, JOB:PATH, or WORKER:PATH with a worker that you hold; without a name that of the lease file.
     /// On the worker `*`, `?`, `[..]` and `~` mean what they do in a shell. `-` is standard input
     #[arg(value_name = "FROM", required = true)]
     pub(crate) from: Vec<OsString>,

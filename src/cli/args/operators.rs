@@ -115,16 +115,6 @@ pub(crate) struct PoolGetArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct JobsArgs {
-    /// Name of a job, to see how it stands and why it waits
-    #[arg(value_name = "NAME")]
-    pub(crate) job: Option<String>,
-    /// List jobs of this pool only
-    #[arg(long)]
-    pub(crate) pool: Option<String>,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct PoolWriteArgs {
     /// Name of the pool
     pub(crate) pool: String,

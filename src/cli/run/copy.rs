@@ -40,12 +40,14 @@ use crate::signals::{GOODBYE, Signals};
 mod pieces;
 mod places;
 mod project;
+mod results;
 mod script;
 mod words;
 
 use pieces::{Pieces, Taker};
 use places::{Places, Way};
 pub(super) use project::{Files, tell};
+pub(crate) use results::fetch as fetch_results;
 use words::Words;
 
 /// Pieces on their way to a worker: one is read here while others are sent, and far workers do not wait for each answer.

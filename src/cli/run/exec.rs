@@ -18,6 +18,7 @@ use super::{End, Files, JobCommand, environment, exit, follow, merged_if_one, ne
 use crate::args::{Context, ExecArgs, HeldArgs};
 use crate::failure::Failure;
 use crate::held::{self, For};
+use crate::jobs::keys;
 use crate::signals::Signals;
 
 /// For what is left to do once the command has ended. It is done by the end of the lease, too.
@@ -86,11 +87,18 @@ pub(super) async fn bring_up_to_date(
     Ok(None)
 }
 
-/// The lease that is meant, renewed for as long as the client lives.
+/// The lease that is meant, renewed for as long as the client lives. A name that is no worker of the caller's is that of a job.
 pub(super) async fn held(context: &Context, held: &HeldArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
-    let (_, key) = held::find(&client, held.file.lease_file.as_deref(), held.worker.as_deref(), For::Work).await?;
-    let lease = client.hold(key);
+    let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
+    let key = match (held::find(&client, file, name, For::Work).await, name) {
+        (Ok((_, key)), _) => key,
+        (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
+            keys::enter(&client, name).await?.ok_or(no_lease)?
+        }
+        (Err(failure), _) => return Err(failure),
+    };
+    let lease = if key.secret.is_visit() { Lease::visited(key) } else { client.hold(key) };
     Ok((client, lease))
 }
 
@@ -102,7 +110,7 @@ pub(super) fn hold(context: &Context, held: &HeldArgs) -> Result<(Client, Lease)
 /// Has a lease last for all of its time from now on, as far as the renewals until now do not see to that: whoever works by hand
 /// thinks between two commands.
 pub(super) async fn last_anew(client: &Client, lease: &Lease, began: Instant) {
-    if lease.standing().held_until.is_none() || began.elapsed() > RECENT {
+    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT) {
         let _ = tokio::time::timeout(TIDY, client.renew(lease.key(), None)).await;
     }
 }

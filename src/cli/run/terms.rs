@@ -9,9 +9,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use remuda_client::{Client, Error, WorkerId, WorkerReturnError};
+use remuda_client::{Client, Error, LeaseKey, WorkerId, WorkerReturnError};
 use remuda_wire::reasons;
-use remuda_wire::v1::{GetPoolRequest, LeaseSettings, PoolSpec};
+use remuda_wire::v1::{GetJobRequest, GetPoolRequest, LeaseSettings, PoolSpec, job::State};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::failure::Failure;
@@ -151,4 +151,12 @@ fn duration(said: Option<prost_types::Duration>) -> Duration {
 /// Seconds are enough for people, unless there are none.
 fn whole(time: Duration) -> Duration {
     if time < Duration::from_secs(1) { time } else { Duration::from_secs(time.as_secs()) }
+}
+
+/// Why a job has lost its lease, if somebody has stopped it and the cluster says so.
+pub(super) async fn stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
+    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
+    let job = timeout(limits::ASK, client.ask(request)).await.ok()?.ok()?.job?;
+    let message = remuda_daemon::escape::line(&crate::jobs::ending(&job)).into_owned();
+    (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

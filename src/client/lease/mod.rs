@@ -73,6 +73,11 @@ impl Secret {
         self.0[..limits::CLUSTER] == other.0[..limits::CLUSTER]
     }
 
+    /// Whether it is that of a visit, which opens a job and holds no lease.
+    pub fn is_visit(&self) -> bool {
+        self.0.starts_with(remuda_wire::VISIT_PREFIX)
+    }
+
     /// One that was made before.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -147,6 +152,12 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// One that this client neither renews nor learns anything about, such as that of a job that it visits.
+    pub fn visited(key: LeaseKey) -> Self {
+        let held = HeldLease::new(key);
+        Self { seen: held.standing.subscribe(), held }
+    }
+
     /// Proof of holding the worker, for use in another process.
     pub fn key(&self) -> &LeaseKey {
         &self.held.key

@@ -178,6 +178,12 @@ impl Entry<'_> {
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
+    pub(super) fn cancel_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
+        self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
+        self.release_waiter(id, WaiterEnding::Cancelled);
+        Ok(Outcome::WaiterEnded { waiter: id })
+    }
+
     pub(super) fn expire_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         let waiter = self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
         self.judge_due(waiter.expires_at)?;

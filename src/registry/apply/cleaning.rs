@@ -17,6 +17,7 @@ use crate::cold::Run;
 use crate::event::{Fact, ReturnEnded, ReturnResult};
 use crate::failure_policy::backoff;
 use crate::id::{JobId, ReceiptDigest, Token, WorkerId};
+use crate::job::EndedJob;
 use crate::lease::JobOutcome;
 use crate::plan::{Evidence, ReceiptView};
 use crate::pool::PoolSpec;
@@ -33,6 +34,7 @@ pub(super) struct ReturnStart {
     pub(super) outcome: Option<JobOutcome>,
     pub(super) audit: Option<AuditInfo>,
     pub(super) job_key: Option<Arc<str>>,
+    pub(super) ended_job: Option<EndedJob>,
 }
 
 /// How a run was closed.
@@ -91,6 +93,9 @@ impl Entry<'_> {
             job_key: begin.job_key.clone(),
         };
         self.state.cold.begin_return(id, run);
+        if let Some(job) = &begin.ended_job {
+            self.state.cold.put_job(&mut self.state.pending, run, job);
+        }
         if begin.epoch.is_some() {
             self.state.statistics.edit(&id.pool).expect("every pool has statistics").returns_begun += 1;
         }

@@ -25,6 +25,7 @@ use super::entry::Entry;
 #[derive(Default)]
 pub(super) struct LeaseEnding {
     pub(super) outcome: Option<JobOutcome>,
+    pub(super) exit_code: Option<u8>,
     pub(super) audit: Option<AuditInfo>,
 }
 
@@ -94,7 +95,8 @@ impl Entry<'_> {
         }
         let spec = self.spec(id);
         let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
-        let return_id = self.end_lease(id, Cause::Returned, LeaseEnding { outcome: Some(outcome), audit: None });
+        let return_id =
+            self.end_lease(id, Cause::Returned, LeaseEnding { outcome: Some(outcome), exit_code, audit: None });
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
@@ -108,13 +110,13 @@ impl Entry<'_> {
         self.judge_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
         let cause = if drain.is_some() { Cause::Drained } else { Cause::LeaseExpired };
         let audit = drain.map(|drain| drain.audit.clone());
-        self.end_lease(id, cause, LeaseEnding { outcome: None, audit });
+        self.end_lease(id, cause, LeaseEnding { audit, ..LeaseEnding::default() });
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
     /// Busy → Cleaning, and on to Lost where no session serves the worker. Returns the return.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
-        let now = self.now();
+        let (now, ended_job) = (self.now(), self.ended_job(id, cause, &end));
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("only a lease is ended");
         let (epoch, job, secret) = (lease.epoch, lease.job.clone(), lease.secret);
@@ -132,7 +134,7 @@ impl Entry<'_> {
         });
         let (audit, outcome) = (end.audit, end.outcome);
         let job_key = self.job_key_of(&id.pool, &labels);
-        let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key };
+        let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.note_job_outcome(id, &job, &labels, outcome);
         let ended = EndedLease { epoch, job, secret, cause, return_id };

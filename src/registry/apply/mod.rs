@@ -23,6 +23,7 @@ mod digests;
 mod entry;
 mod failures;
 mod grants;
+mod jobs;
 mod judge;
 mod leases;
 mod new_cluster;
@@ -164,6 +165,8 @@ impl Entry<'_> {
             Command::CreateAccount(new) => self.create_account(new, None),
             Command::CreateTeamAccount { account, team } => self.create_account(account, Some(team)),
             Command::RemoveAccount { account } => self.remove_account(account),
+            Command::StopJob { job, actor, reason } => self.stop_job(job, actor, reason),
+            Command::VisitJob { worker, job, visitor } => self.visit_job(worker, job, visitor),
         }
     }
 }

@@ -120,7 +120,7 @@ impl Entry<'_> {
         }
         self.move_when_free(id, then, MoveOrigin::Operator, audit.clone());
         if busy && now {
-            self.end_lease(id, Cause::Revoked, LeaseEnding { outcome: None, audit: Some(audit) });
+            self.end_lease(id, Cause::Revoked, LeaseEnding { audit: Some(audit), ..LeaseEnding::default() });
         }
     }
 

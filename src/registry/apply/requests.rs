@@ -282,7 +282,9 @@ fn keeps_outcome(command: &Command) -> bool {
         | Command::RaiseFeatureLevel { .. }
         | Command::CreateAccount(_)
         | Command::CreateTeamAccount { .. }
-        | Command::RemoveAccount { .. } => false,
+        | Command::RemoveAccount { .. }
+        | Command::StopJob { .. }
+        | Command::VisitJob { .. } => false,
     }
 }
 
@@ -324,7 +326,8 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
         | Outcome::Ticked
         | Outcome::FeatureLevelRaised { .. }
         | Outcome::AccountMade { .. }
-        | Outcome::AccountRemoved { .. } => return None,
+        | Outcome::AccountRemoved { .. }
+        | Outcome::JobVisited { .. } => return None,
     })
 }
 

@@ -5,6 +5,7 @@ mod accounts;
 mod bounds;
 mod corners;
 mod failures;
+mod jobs;
 mod needs;
 mod new_cluster;
 mod recovery;

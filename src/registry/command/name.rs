@@ -42,6 +42,8 @@ impl Command {
             Self::RecheckWorker { .. } => "RecheckWorker",
             Self::CreateTeamAccount { .. } => "CreateTeamAccount",
             Self::RemoveAccount { .. } => "RemoveAccount",
+            Self::StopJob { .. } => "StopJob",
+            Self::VisitJob { .. } => "VisitJob",
         }
     }
 }

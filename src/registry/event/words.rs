@@ -96,6 +96,7 @@ impl Note {
             Self::Fenced { .. } => "WorkerFenced",
             Self::Flapping { .. } => "WorkerFlapping",
             Self::Suspected { .. } => "WorkerSuspected",
+            Self::JobVisited { .. } => "JobVisited",
         }
     }
 }
@@ -196,6 +197,9 @@ impl fmt::Display for Note {
             Self::Fenced { jobs } => write!(f, " jobs={}", jobs.join(",")),
             Self::Flapping { outages } => write!(f, " outages={}", outages.join(",")),
             Self::Suspected { epoch, by } => write!(f, " epoch={epoch} by={by}"),
+            Self::JobVisited { epoch, job, actor, enters } => {
+                write!(f, " epoch={epoch} job={job} by={actor} to={}", if *enters { "enter" } else { "read" })
+            }
             Self::LabelsChanged { .. } | Self::LabelsKept | Self::RetiredAcknowledged => Ok(()),
         }
     }

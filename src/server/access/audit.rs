@@ -1,4 +1,4 @@
-//! Who did what, in the log: a line for each call that changes how the cluster is run, and for what was refused.
+//! Who did what, in the log: a line for each call that changes how the cluster is run, or stops or visits a job, and for what was refused.
 //!
 //! The target is `remuda::access`. Whoever is refused again and again, for the same reason, gets one line a minute.
 //!

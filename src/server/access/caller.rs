@@ -114,6 +114,26 @@ pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     caller.by_account(|| node.read(|state| caller.speaks_for(state, node.log_time(state), agent)))
 }
 
+/// Judges that the present call may stop or visit a job of this pool and team: a client's own team's, or an operator anybody's.
+///
+/// # Errors
+/// As [`Access::identify`](super::Access::identify).
+pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), Failure> {
+    let caller = caller();
+    caller.ask(node, About::Pool(pool))?;
+    let Some(Proposer { account, .. }) = caller.account() else { return Ok(()) };
+    node.read(|state| {
+        let own = state.team(account);
+        if team == Some(own) || caller.role(state).is_some_and(|role| Rule::Role(Role::Operator).allows(role)) {
+            return Ok(());
+        }
+        let whose = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
+        let message = format!("the job is of {whose}, and account {account} of team {own}; this needs role operator");
+        let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", Role::Client);
+        Err(failure.with("needed_role", Role::Operator).with("pool", format!("pool {pool}")))
+    })
+}
+
 /// Judges that the present call presents the secret of each lease, unless it is a client's. The renewals of all callers are
 /// proposed together, so that the leader cannot judge whose they are: an account is judged here, by all that was written before
 /// the call.
@@ -313,6 +333,15 @@ impl Caller {
                 self.notes(About::Worker(worker));
                 *actor = self.signed(actor);
                 self.judge(state, now, self.rule, About::Worker(worker))
+            }
+            // Their service has judged whose job it is.
+            Command::StopJob { actor, .. } => {
+                *actor = self.signed(actor);
+                self.judge(state, now, Rule::Team, About::None)
+            }
+            Command::VisitJob { worker, visitor, .. } => {
+                visitor.actor = self.signed(&visitor.actor);
+                self.judge(state, now, Rule::Team, About::Worker(worker))
             }
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);

@@ -39,7 +39,7 @@ use crate::propose::Proposer;
 use crate::raft::Node;
 use audit::{Record, Refusals};
 use caller::Who;
-pub use caller::{About, Caller, caller, check, check_agent, check_holder, pool_of, serving, serving_now};
+pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
 pub use newcomers::{Newcomer, Newcomers};
 pub use shares::Share;
 use shares::Shares;
@@ -216,7 +216,9 @@ impl Access {
     /// Writes a call into the log where it is of those that are written there.
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
-        let notable = |caller: &Caller| matches!(caller.rule.needs(), Role::Operator | Role::Admin | Role::Join);
+        let notable = |caller: &Caller| {
+            caller.rule == Rule::Team || matches!(caller.rule.needs(), Role::Operator | Role::Admin | Role::Join)
+        };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());
             let about = caller.and_then(|caller| caller.about.get()).map_or("", String::as_str);

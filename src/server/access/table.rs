@@ -15,6 +15,8 @@ pub(super) enum Rule {
     Cluster(Role),
     /// A client; or whoever presents the secret of the lease that the message is about.
     Holder,
+    /// A client of the team whose job the message is about; or an operator.
+    Team,
     /// A viewer; or the agent of the worker that the message is about.
     ViewerOrAgent,
     /// An operator; or the agent of the worker that the message is about.
@@ -33,6 +35,7 @@ impl Rule {
         match self {
             Self::Anybody | Self::Holder => true,
             Self::Role(needed) | Self::Cluster(needed) => includes(needed),
+            Self::Team => includes(Role::Client),
             Self::ViewerOrAgent => includes(Role::Viewer) || role == Role::Agent,
             Self::OperatorOrAgent => includes(Role::Operator) || role == Role::Agent,
             // An admin can make the account of any agent.
@@ -46,7 +49,7 @@ impl Rule {
         match self {
             Self::Anybody | Self::ViewerOrAgent => Role::Viewer,
             Self::Role(needed) | Self::Cluster(needed) => needed,
-            Self::Holder => Role::Client,
+            Self::Holder | Self::Team => Role::Client,
             Self::OperatorOrAgent => Role::Operator,
             Self::Agent => Role::Agent,
             Self::Join => Role::Join,
@@ -73,6 +76,8 @@ pub(super) fn rule(method: &str) -> Option<Rule> {
         | "ClusterService/ListNeeds"
         | "EventService/ListEvents"
         | "EventService/WatchEvents"
+        | "JobService/GetJob"
+        | "JobService/ListEndedJobs"
         | "LeaseService/GetReturn"
         | "LeaseService/ListReturns"
         | "PoolService/GetPool"
@@ -90,6 +95,8 @@ pub(super) fn rule(method: &str) -> Option<Rule> {
         | "LeaseService/CancelAcquire"
         | "LeaseService/GetRequestOutcome"
         | "LeaseService/StreamCalls" => Rule::Role(Client),
+        "JobService/GetJobOutput" => Rule::Role(Client),
+        "JobService/StopJob" | "JobService/VisitJob" => Rule::Team,
         "PoolService/ResumeProbe"
         | "PoolService/UnfenceJobKey"
         | "WorkerService/CordonWorker"
@@ -114,7 +121,8 @@ pub(super) fn rule(method: &str) -> Option<Rule> {
         | "AgentService/OpenSession"
         | "AgentService/ReportCleaning"
         | "AgentService/StreamReports"
-        | "AgentService/WatchAssignments" => Rule::Agent,
+        | "AgentService/WatchAssignments"
+        | "JobService/CheckVisit" => Rule::Agent,
         "AccessService/EnrolAgent" => Rule::Join,
         _ => return None,
     })

@@ -9,6 +9,7 @@ mod call;
 pub mod cluster;
 pub mod event;
 mod history;
+pub mod job;
 pub mod job_keys;
 pub mod lease;
 mod members;

@@ -170,6 +170,10 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
             made.epoch = epoch.0;
             made.detail = format!("{} may share what was found", name::worker_name(by));
         }
+        Note::JobVisited { epoch, job, actor, enters } => {
+            ordered(actor, if *enters { "to run commands" } else { "to read" });
+            (made.epoch, made.job_id) = (epoch.0, job.to_string());
+        }
         Note::Fenced { jobs } => made.detail = format!("failed in a row: {}", jobs.join(" ")),
         Note::LabelsChanged { .. } | Note::LabelsKept | Note::RetiredAcknowledged => {
             made.detail = worker.name.to_string();

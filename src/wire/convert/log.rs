@@ -3,6 +3,7 @@
 //! Never here: secrets; the registry's commands have only their SHA-256.
 
 use remuda_registry::command::{AcquireWorker, OpenSession, Operation, RunProgress};
+use remuda_registry::job::LiveJob;
 use remuda_registry::lease::Renewal;
 use remuda_registry::outcome::{Grant, PriorState, Registration};
 use remuda_registry::worker::StateKind;
@@ -135,6 +136,22 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             let account = v1::Account { name: account.to_string(), ..Default::default() };
             v1::LogCommand { account: Some(account), ..none() }
         }
+        Command::StopJob { job, actor, reason } => {
+            let job = match job {
+                LiveJob::Waiting(waiter) => v1::LogCommand { waiter: waiter.0, ..none() },
+                LiveJob::Running(worker, epoch) => v1::LogCommand { epoch: epoch.0, ..of_worker(worker) },
+            };
+            v1::LogCommand { actor: actor.to_string(), reason: reason.to_string(), ..job }
+        }
+        Command::VisitJob { worker, job, visitor } => v1::LogCommand {
+            job_id: job.to_string(),
+            epoch: visitor.epoch.0,
+            secret_sha256: visitor.secret.0.to_vec(),
+            actor: visitor.actor.to_string(),
+            verb: if visitor.enters { "ENTER" } else { "READ" }.to_owned(),
+            account: Some(v1::Account { name: visitor.account.to_string(), ..Default::default() }),
+            ..of_worker(worker)
+        },
     }
 }
 
@@ -336,6 +353,7 @@ fn done_out(outcome: &Outcome) -> v1::LogResult {
         }
         Outcome::AccountMade { .. } => done("ACCOUNT_MADE"),
         Outcome::AccountRemoved { .. } => done("ACCOUNT_REMOVED"),
+        Outcome::JobVisited { worker, epoch } => about("JOB_VISITED", worker, *epoch),
     }
 }
 

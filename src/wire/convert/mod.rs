@@ -14,6 +14,7 @@ pub mod failure_policy;
 pub mod folders;
 mod health;
 pub mod history;
+pub mod job;
 pub mod lease;
 pub mod log;
 pub mod needs;

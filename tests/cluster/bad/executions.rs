@@ -54,6 +54,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
                 &[("terminal.rows", 24.into()), ("terminal.columns", 80.into())],
             )
             .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long(4097)])
+            .bad_alone("detach.results", &["detach", "detach.results"], [json!([bytes(b"../x")])])
             .any("no_cache", "any job may do without its caches")
             .copies(),
         call("AttachExecution", json!({}))

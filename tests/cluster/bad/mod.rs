@@ -19,6 +19,7 @@ mod call;
 mod cluster;
 mod events;
 mod executions;
+mod jobs;
 mod leases;
 mod message;
 mod peers;
@@ -91,6 +92,7 @@ async fn part_of(part: usize, world: &World) -> Result<Option<Vec<Method>>> {
         7 => peers::methods(world),
         8 => streams::methods(world),
         9 => access::methods(world).await?,
+        10 => jobs::methods(world).await?,
         _ => return Ok(None),
     }))
 }

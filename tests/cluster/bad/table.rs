@@ -28,7 +28,11 @@ mod limits {
 }
 
 /// The codes that the documents give to the reasons that rows expect, written down a second time.
-const DOCUMENTED: [(&str, Code); 43] = [
+const DOCUMENTED: [(&str, Code); 47] = [
+    ("JOB_NOT_FOUND", Code::NotFound),
+    ("OUTPUT_NOT_KEPT", Code::NotFound),
+    ("ACCOUNTS_NOT_REQUIRED", Code::FailedPrecondition),
+    ("VISIT_ENDED", Code::PermissionDenied),
     ("INVALID_FIELD", Code::InvalidArgument),
     ("MALFORMED_MESSAGE", Code::InvalidArgument),
     ("REQUEST_ID_REUSED", Code::InvalidArgument),

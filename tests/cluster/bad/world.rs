@@ -87,6 +87,11 @@ impl World {
         ensure!(sessions.0 != sessions.1 && runs.0 > runs.1, "sessions {sessions:?}, runs {runs:?}");
         retire(&cluster.client, &puppet).await?;
 
+        // A list has a second page only with two ended jobs.
+        let answer = cluster.begin_return(&cluster.acquire_for(TTL).await?).await?;
+        cluster.accepted(&answer.return_name).await?;
+        cluster.all_available().await?;
+
         let (acquire, ended) = grant(&here, now).await?;
         let answer = cluster.begin_return(&ended).await?;
         cluster.accepted(&answer.return_name).await?;

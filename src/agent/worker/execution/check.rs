@@ -86,6 +86,16 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
     if !request.folder.is_empty() && (request.folder.len() > limits::PATH || !is_below(request.folder.as_bytes())) {
         wrong.push(("folder", "must be a path from the working folder on, without `..`".to_owned()));
     }
+    if let Some(detach) = &request.detach {
+        if request.execution.is_some() || request.input {
+            wrong.push(("detach", "is only for the lease's own command, without input".to_owned()));
+        }
+        let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
+        if !detach.results.iter().all(is_result) || detach.results.iter().map(Vec::len).sum::<usize>() > limits::COMMAND
+        {
+            wrong.push(("detach.results", "must have paths from the working folder on, without `..`".to_owned()));
+        }
+    }
     if let Some(size) = request.terminal {
         judge_size(size, ["terminal.rows", "terminal.columns"], &mut wrong);
         if request.execution.is_none() {

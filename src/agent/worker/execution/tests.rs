@@ -101,7 +101,14 @@ async fn a_job_that_had_to_wait_is_not_started_once_the_agent_stops() {
     {
         let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
         let (workers, host) = (Arc::clone(&agent.workers), Arc::clone(bench.roots.host()));
-        let service = Executions { workers, host, boot_id: "boot".into(), closing: closing.clone(), stop };
+        let service = Executions {
+            workers,
+            host,
+            boot_id: "boot".into(),
+            closing: closing.clone(),
+            stop,
+            visits: Arc::default(),
+        };
         let gate = worker.gate().await;
         let mut starting = pin!(service.start(shell(epoch, "true")));
         assert!(starting.as_mut().now_or_never().is_none(), "another one is being started");

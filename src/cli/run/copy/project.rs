@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use remuda_agent::transfer::project::{self, Progress, Sent, Source, Wanted};
 use remuda_agent::transfer::shown;
 use remuda_client::execution::Execution;
-use remuda_client::{Client, Error, Lease, Outcome, Patience, reason};
+use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, Patience, reason};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
@@ -77,6 +77,11 @@ impl Files {
         self.project.as_ref().map_or("", |project| &project.folder)
     }
 
+    /// The paths that are to come back.
+    pub(in crate::run) fn results(&self) -> Vec<Vec<u8>> {
+        self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
+    }
+
     /// Sends the project, and says in some words what that came to; none without a project.
     pub(in crate::run) async fn send(
         &mut self,
@@ -112,9 +117,7 @@ impl Files {
             return Ok(());
         }
         let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
-        let job =
-            lease.key().job.as_str().replace(|letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter), "-");
-        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: format!(".{job}") };
+        let wanted = Wanted { top, paths: self.results.clone(), since: self.began, suffix: suffix_of(lease.key()) };
         let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| too_old(lease))?;
@@ -124,6 +127,12 @@ impl Files {
         }
         Ok(())
     }
+}
+
+/// What follows the name of a result that must not replace a file.
+pub(super) fn suffix_of(key: &LeaseKey) -> String {
+    let is_odd = |letter: char| !letter.is_alphanumeric() && !"-_.".contains(letter);
+    format!(".{}", key.job.as_str().replace(is_odd, "-"))
 }
 
 /// Tells a person what happens on a worker.

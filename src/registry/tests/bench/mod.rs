@@ -296,7 +296,12 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
         Command::RetryWorker { worker, .. } => it(worker, &[Step::Retry]),
         Command::GiveUpWorker { worker, .. } => it(worker, &[Step::GiveUp]),
         Command::Operate { worker, operation, .. } => it(worker, operation_steps(operation)),
+        Command::StopJob { job: remuda_registry::job::LiveJob::Running(worker, _), .. } => {
+            it(worker, &[Step::EndLease])
+        }
         Command::Bootstrap(..)
+        | Command::StopJob { .. }
+        | Command::VisitJob { .. }
         | Command::CreatePool { .. }
         | Command::UpdatePool { .. }
         | Command::DeletePool { .. }

@@ -130,6 +130,9 @@ impl Chaos {
         if self.bench.state.feature_level() >= limits::ROOTS_LEVEL && self.bench.revision.is_multiple_of(24) {
             requests.extend(self.recheck().map(Request::unmarked));
         }
+        if self.bench.state.feature_level() >= limits::JOBS_LEVEL && self.bench.revision % 12 == 5 {
+            requests.extend(self.stop_or_visit().map(Request::unmarked));
+        }
         self.entry(requests);
     }
 

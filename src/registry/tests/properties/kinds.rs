@@ -60,6 +60,8 @@ kinds! {
     // From the third on.
     CreateTeamAccount >= 50,
     RecheckWorker >= 50,
+    StopJob >= 50,
+    VisitJob >= 50,
 }
 
 kinds! {

@@ -272,6 +272,21 @@ impl Chaos {
         Some(Command::RecheckWorker { worker: worker.id, token: worker.token })
     }
 
+    pub(super) fn stop_or_visit(&mut self) -> Option<Command> {
+        use remuda_registry::job::{LiveJob, Visitor};
+        let (worker, actor) = (self.worker(&[StateKind::Busy])?, "test".into());
+        let job = match self.rng.below(4) {
+            0 => LiveJob::Waiting(*self.rng.pick(&self.waiters)?),
+            1 | 2 => LiveJob::Running(worker.id, worker.token),
+            _ => {
+                let (epoch, account, enters) = (worker.token, "account-1".into(), self.rng.chance(500));
+                let visitor = Box::new(Visitor { epoch, secret: secret(1), account, actor, enters });
+                return Some(Command::VisitJob { worker: worker.id, job: "job".into(), visitor });
+            }
+        };
+        Some(Command::StopJob { job, actor, reason: "".into() })
+    }
+
     pub(super) fn drop_waiter(&mut self) -> Option<Command> {
         let live: Vec<_> = self.bench.state.waiters().map(|waiter| waiter.id).collect();
         let ended = self.rng.chance(100);

@@ -1,0 +1,187 @@
+//! The folders of ended jobs, with their commands and output, and the bounds on them.
+//!
+//! ```text
+//! <state>/jobs/<epoch>/job.json          whose it was, and its commands
+//!                      out.N, err.N      output of the lease's own command, from byte N on
+//!                      executions/<id>/  the same of commands with an id
+//!                      unread            it was detached, and nobody has read it yet
+//! ```
+//!
+//! Where there is too much the oldest go first, but those that failed after the others, as long as they take up less than half.
+//!
+//! Invariants
+//! * Only the agent's user can enter it, and nothing is kept where jobs could.
+//! * What is unread goes by its age alone.
+//!
+//! Never here: what is in a job's folder; see `supervisor::commands`.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
+
+use crate::os::record;
+
+/// The record in a job's folder.
+pub(crate) const RECORD: &str = "job.json";
+const UNREAD: &str = "unread";
+/// All jobs together may take so many times what is kept of one stream.
+const STREAMS: u64 = 16;
+/// Jobs, however small: an agent that starts reads the record of each.
+const JOBS: usize = 10_000;
+
+/// What the bounds go by: a part of each record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Weight {
+    /// When it was kept, in seconds since 1970.
+    pub(crate) ended: u64,
+    /// What it takes of the disk.
+    pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
+    pub(crate) failed: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Kept {
+    weight: Weight,
+    unread: bool,
+}
+
+/// The ended jobs of a host.
+#[derive(Debug)]
+pub(crate) struct Archive {
+    folder: PathBuf,
+    bytes: u64,
+    age: Duration,
+    /// By epoch; read from the disk when it is first needed.
+    index: Mutex<Option<BTreeMap<u64, Kept>>>,
+}
+
+impl Archive {
+    /// That of a state folder, whose jobs keep so many bytes of each stream, for so long.
+    pub(super) fn new(state: &Path, stream_bytes: u64, age: Duration) -> Self {
+        let bytes = stream_bytes.saturating_mul(STREAMS);
+        Self { folder: state.join("jobs"), bytes, age, index: Mutex::default() }
+    }
+
+    /// The folder of a job, whether it is there or not.
+    pub(crate) fn folder_of(&self, epoch: u64) -> PathBuf {
+        self.folder.join(epoch.to_string())
+    }
+
+    /// Takes a job in. `fill` gets its folder, writes the record there, and may be repeated.
+    pub(crate) fn add(
+        &self,
+        epoch: u64,
+        unread: bool,
+        fill: impl FnOnce(&Path) -> io::Result<Weight>,
+    ) -> io::Result<()> {
+        let (mut index, folder) = (self.index(), self.folder_of(epoch));
+        let filled = make_folder(&folder).and_then(|()| {
+            if unread {
+                record::private(&folder.join(UNREAD))?;
+            }
+            fill(&folder)
+        });
+        // Without a weight it is the oldest, and goes at once.
+        let weight = *filled.as_ref().unwrap_or(&Weight::default());
+        index.insert(epoch, Kept { weight, unread });
+        filled.map(drop)
+    }
+
+    /// Takes note that somebody has what a detached job has left.
+    pub(crate) fn mark_read(&self, epoch: u64) {
+        if let Some(kept) = self.index().get_mut(&epoch).filter(|kept| kept.unread) {
+            kept.unread = fs::remove_file(self.folder_of(epoch).join(UNREAD)).is_err();
+        }
+    }
+
+    /// Bytes and inodes that all take.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        self.index().values().fold((0, 0), |sum, kept| (sum.0 + kept.weight.bytes, sum.1 + kept.weight.inodes))
+    }
+
+    /// Deletes what is too old or too much, and further jobs for as long as the disk is short.
+    pub(crate) fn trim(&self, is_short: impl Fn() -> io::Result<bool>) -> io::Result<()> {
+        let oldest = now().saturating_sub(self.age.as_secs());
+        loop {
+            let is_short = is_short()?;
+            let mut index = self.index();
+            let Some(epoch) = next_to_go(&index, oldest, (self.bytes, JOBS), is_short) else { return Ok(()) };
+            index.remove(&epoch);
+            drop(index);
+            match fs::remove_dir_all(self.folder_of(epoch)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+    }
+
+    fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, Kept>> {
+        let one = |entry: fs::DirEntry| {
+            let weight = record::read(&entry.path().join(RECORD)).ok().flatten().unwrap_or_default();
+            let kept = Kept { weight, unread: entry.path().join(UNREAD).exists() };
+            Some((entry.file_name().to_str()?.parse().ok()?, kept))
+        };
+        let load = || fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(one).collect();
+        MutexGuard::map(self.index.lock(), |index| index.get_or_insert_with(load))
+    }
+}
+
+/// Makes a folder in the archive, with those above it.
+pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+}
+
+/// Seconds since 1970.
+pub(crate) fn now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+/// The job to delete next, if any: one that ended at `oldest` or before, or one beyond so many bytes and jobs.
+fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usize), is_short: bool) -> Option<u64> {
+    if let Some((epoch, _)) = index.iter().find(|(_, kept)| kept.weight.ended <= oldest) {
+        return Some(*epoch);
+    }
+    let read = |failed| index.iter().filter(move |(_, kept)| !kept.unread && kept.weight.failed == failed);
+    let sum = |failed| read(failed).fold((0, 0), |sum, (_, kept)| (sum.0 + kept.weight.bytes, sum.1 + 1));
+    let (fine, failed): ((u64, usize), _) = (sum(false), sum(true));
+    let (too_large, too_many) = (fine.0 + failed.0 > bytes, fine.1 + failed.1 > jobs);
+    let failed_first = (too_large && failed.0 > bytes / 2) || (too_many && failed.1 > jobs / 2);
+    let first = |failed| read(failed).min_by_key(|(_, kept)| kept.weight.ended).map(|(epoch, _)| *epoch);
+    (is_short || too_large || too_many).then(|| first(failed_first).or_else(|| first(!failed_first))).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Jobs as letters, the oldest first, of ten bytes each: fine, Failed, unread. What is left of them.
+    fn left(jobs: &str, oldest: u64, bounds: (u64, usize), is_short: bool) -> String {
+        let kept = |(ended, letter): (u64, char)| {
+            let weight = Weight { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
+            (ended, Kept { weight, unread: letter == 'u' })
+        };
+        let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(kept).collect();
+        while let Some(epoch) = next_to_go(&index, oldest, bounds, is_short) {
+            index.remove(&epoch);
+        }
+        (1..).zip(jobs.chars()).filter(|(epoch, _)| index.contains_key(epoch)).map(|(_, letter)| letter).collect()
+    }
+
+    #[test]
+    fn failed_jobs_go_last_but_leave_half_of_the_room_and_unread_ones_go_by_age_alone() {
+        for bounds in [(40, 99), (999, 4)] {
+            assert_eq!(left("abcd", 0, bounds, false), "abcd");
+            assert_eq!(left("AabBcd", 0, bounds, false), "ABcd");
+            assert_eq!(left("ABCDEab", 0, bounds, false), "DEab");
+            assert_eq!(left("uuuuuabcde", 0, bounds, false), "uuuuubcde");
+            assert_eq!(left("uAau", 0, bounds, true), "uu");
+            assert_eq!(left("uAau", 2, bounds, false), "au");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The commands of a job and their output, for those who only look: while its lease lasts, and afterwards in the host's archive.
+//!
+//! Output moves there segment by segment, so a reader looks in the lease's folder first and then in the archive, and misses none.
+//!
+//! Invariants
+//! * Nothing here takes a lock that a job waits for.
+//! * Neither the environment nor what was shown at a terminal is kept or given out.
+//!
+//! Never here: who may look; how much is kept, see `host::archive`.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use super::spec::Spec;
+use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
+use crate::host::archive::{self, RECORD, Weight};
+use crate::host::{Lease, Roots};
+use crate::os::record;
+use crate::transfer::{self, Task};
+
+/// What the ids of visitors' commands begin with.
+pub(crate) const VISITOR: &str = "visit-";
+/// The id of the copy that makes the results of a detached job.
+pub(crate) const RESULTS: &str = "remuda-results";
+/// In the folder of a lease that the agent has taken over.
+pub(crate) const DETACHED: &str = "detached.json";
+
+mod limits {
+    /// Commands with an id that are listed and kept: the last ones.
+    pub(super) const COMMANDS: usize = 100;
+    /// Bytes of each command's words.
+    pub(super) const WORDS: usize = 4 << 10;
+    /// What a folder or a small file takes of a disk.
+    pub(super) const BLOCK: u64 = 4 << 10;
+}
+
+/// `job.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct JobRecord {
+    worker: String,
+    job: String,
+    /// Of the lease's secret, by which its holder reads.
+    pub(crate) secret_sha256: Vec<u8>,
+    /// In the order of their start.
+    pub(crate) commands: Vec<CommandRecord>,
+    #[serde(flatten)]
+    weight: Weight,
+    /// It was read from the archive.
+    #[serde(skip)]
+    pub(crate) is_archived: bool,
+}
+
+/// One command of a job.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CommandRecord {
+    /// None for the lease's own.
+    pub(crate) id: Option<String>,
+    /// For results the paths, whole, as `transfer::to_text` writes them.
+    pub(crate) words: Vec<String>,
+    pub(crate) started_unix_ms: u64,
+    pub(crate) running: bool,
+    pub(crate) exit: Option<Exit>,
+    /// Of standard output and error.
+    pub(crate) bytes: [u64; 2],
+    pub(crate) readable: bool,
+    pub(crate) is_results: bool,
+}
+
+const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
+
+/// What is known of a lease's job; none if it ran no command, or nothing was kept.
+pub(crate) fn of(lease: &Lease) -> io::Result<Option<JobRecord>> {
+    if let Some(kept) = archived(lease) {
+        return Ok(Some(kept));
+    }
+    let live = live(lease)?;
+    // The lease's folder may have gone while it was read.
+    Ok(archived(lease).or(live))
+}
+
+fn archived(lease: &Lease) -> Option<JobRecord> {
+    // A power cut may have left a part of it.
+    let kept: JobRecord = record::read(&kept_folder(&lease.execution(None)).join(RECORD)).ok()??;
+    (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
+}
+
+fn live(lease: &Lease) -> io::Result<Option<JobRecord>> {
+    let mut all = executions::all(lease);
+    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR)));
+    let started = |one: &Lease| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
+    // The lease's own command stays the first.
+    all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
+    let mut job: Option<JobRecord> = None;
+    for one in &all {
+        let Some(spec) = record::read::<Spec>(&one.records().join("spec.json")).ok().flatten() else { continue };
+        let Some(command) = command(one, &spec)? else { continue };
+        let job = job.get_or_insert_with(|| JobRecord {
+            worker: spec.worker,
+            job: spec.job,
+            secret_sha256: spec.secret_sha256,
+            commands: Vec::new(),
+            weight: Weight::default(),
+            is_archived: false,
+        });
+        job.commands.push(command);
+        if job.commands.len() > limits::COMMANDS {
+            break;
+        }
+    }
+    job.iter_mut().for_each(|job| job.commands.sort_by_key(|command| command.started_unix_ms));
+    Ok(job)
+}
+
+/// None for a copy, and for what was not started.
+fn command(execution: &Lease, spec: &Spec) -> io::Result<Option<CommandRecord>> {
+    let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
+    let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
+    let words = match &spec.helper {
+        None => cut(spec.command.iter().cloned()),
+        Some(HelperWork::Command) => cut(spec.command.iter().map(lossy)),
+        Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
+        Some(HelperWork::Copy(_)) => return Ok(None),
+    };
+    let (running, exit) = match execution_state(execution)? {
+        ExecutionState::None => return Ok(None),
+        ExecutionState::Running { .. } => (true, None),
+        ExecutionState::Ended(exit) => (false, Some(exit)),
+        ExecutionState::Lost { .. } => (false, None),
+    };
+    let [stdout, stderr] = STREAMS.map(|stream| spool::end(&stream.path(execution)));
+    let there = [stdout?, stderr?];
+    let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
+    Ok(Some(CommandRecord {
+        id: spec.execution.clone(),
+        words,
+        started_unix_ms: supervisor_record(execution).ok().flatten().map_or(0, |record| record.since_unix_ms),
+        running,
+        exit,
+        bytes: [there[0].max(at_end[0]), there[1].max(at_end[1])],
+        readable: spec.terminal.is_none() && (there != [0; 2] || at_end == [0; 2]),
+        is_results,
+    }))
+}
+
+fn cut(words: impl Iterator<Item = String>) -> Vec<String> {
+    let (mut kept, mut room) = (Vec::new(), limits::WORDS);
+    for word in words {
+        if word.len() >= room {
+            kept.push(format!("{}…", &word[..word.floor_char_boundary(room)]));
+            break;
+        }
+        room -= word.len() + 1;
+        kept.push(word);
+    }
+    kept
+}
+
+/// Where the archive has an execution's output.
+fn kept_folder(execution: &Lease) -> PathBuf {
+    let job = execution.roots().host().archive().folder_of(execution.epoch());
+    execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
+}
+
+/// Up to `max` bytes of an execution's output from `offset` on, or from the next byte that is still there.
+pub(crate) fn peek(execution: &Lease, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+    let places = [stream.path(execution), kept_folder(execution).join(stream.name())];
+    let mut begins = BTreeSet::new();
+    for place in &places {
+        begins.extend(spool::segments(place)?);
+    }
+    let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
+    for begin in begins.range(first..) {
+        let Some(file) = places.iter().find_map(|place| open(&spool::path_of(place, *begin))) else { continue };
+        let (offset, length) = (offset.max(*begin), file.metadata()?.len());
+        let mut data =
+            vec![0; usize::try_from((begin + length).saturating_sub(offset)).map_or(max, |left| left.min(max))];
+        if !data.is_empty() {
+            file.read_exact_at(&mut data, offset - begin)?;
+            return Ok(Some(Chunk { offset, data }));
+        }
+    }
+    Ok(None)
+}
+
+fn open(segment: &Path) -> Option<File> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let file = File::options().read(true).custom_flags(flags).open(segment).ok()?;
+    file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
+}
+
+/// Moves commands and output of the leases up to `run` to the archive. What cannot be kept goes with its lease, and fails nothing.
+pub(crate) fn keep(roots: &Roots, run: u64) {
+    if !roots.host().keeps_output() {
+        return;
+    }
+    for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
+        if let Err(error) = keep_one(&roots.lease(epoch)) {
+            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot keep the output of a job");
+        }
+    }
+}
+
+fn keep_one(lease: &Lease) -> io::Result<()> {
+    let Some(mut job) = of(lease)? else { return Ok(()) };
+    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK);
+    for command in &mut job.commands {
+        command.running = false;
+        let execution = lease.execution(command.id.as_deref());
+        let before = moves.len();
+        for stream in STREAMS.into_iter().filter(|_| command.readable) {
+            let (from, to) = (stream.path(&execution), kept_folder(&execution).join(stream.name()));
+            for begin in spool::segments(&from)? {
+                let found = fs::symlink_metadata(spool::path_of(&from, begin))?;
+                if found.is_file() {
+                    (inodes, bytes) = (inodes + 1, bytes + found.blocks() * 512);
+                    moves.push((spool::path_of(&from, begin), spool::path_of(&to, begin)));
+                }
+            }
+        }
+        if command.id.is_some() && moves.len() > before {
+            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK);
+        }
+    }
+    let unread = lease.folder().join(DETACHED).exists();
+    lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
+        // Else an earlier cleaning run has written it, when all was still there.
+        if !job.is_archived {
+            let is_well = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
+            let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(is_well));
+            job.weight = Weight { ended: archive::now(), bytes, inodes, failed };
+            record::write_unsynced(&folder.join(RECORD), &job)?;
+        }
+        for (from, to) in moves {
+            archive::make_folder(to.parent().unwrap_or(folder))?;
+            fs::rename(from, to)?;
+        }
+        Ok(job.weight)
+    })
+}

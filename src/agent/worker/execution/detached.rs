@@ -1,0 +1,159 @@
+//! Detached jobs: the agent does what their holder would. It renews the lease, has the results kept, and returns the worker.
+//!
+//! The lease's secret is in the lease's folder for that, so the next agent process goes on, and it goes with that folder.
+//!
+//! Never here: how long output and results are kept; see `host::archive`.
+
+use std::io;
+use std::time::Instant;
+
+use remuda_wire::agent::v1::file_copy::Direction;
+use remuda_wire::agent::v1::{ExecuteRequest, FileCopy, LeaseProof, NamedExecution, SentResults};
+use remuda_wire::v1::{JobOutcome, RenewLeasesRequest, Renewal, ReturnWorkerRequest};
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+
+use super::{Executions, execution_state};
+use crate::host::Lease;
+use crate::os::record;
+use crate::supervisor::commands::{DETACHED, RESULTS};
+use crate::supervisor::{Changes, ExecutionState, Exit, supervisor_record};
+use crate::worker::link::{BACKOFF, duration};
+
+mod limits {
+    use std::time::Duration;
+
+    /// How long the lease outlasts an agent that is away.
+    pub(super) const TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
+    /// Between two renewals, at least and at most.
+    pub(super) const RENEW: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+    /// For a command whose start was cut off: its caller tries again.
+    pub(super) const START: Duration = Duration::from_secs(60);
+    /// For a program to be executed, once its supervisor runs.
+    pub(super) const SPAWN: Duration = Duration::from_secs(5);
+    /// Between two looks at a job that runs. Its output is of no interest here, and may change all the time.
+    pub(super) const LOOK: Duration = Duration::from_millis(50);
+}
+
+/// `detached.json`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Order {
+    pub(super) job: String,
+    pub(super) secret: Vec<u8>,
+    /// Paths to keep.
+    pub(super) results: Vec<Vec<u8>>,
+}
+
+impl Executions {
+    /// Takes a lease over, unless that has been done. The caller has the worker's gate.
+    pub(super) fn take_over(&self, lease: &Lease, order: Order) -> io::Result<()> {
+        let file = lease.folder().join(DETACHED);
+        if !file.try_exists()? {
+            // After a power cut the job is lost, and its lease ends by itself.
+            record::write_unsynced(&file, &order)?;
+            self.hold(lease.clone(), order);
+        }
+        Ok(())
+    }
+
+    /// Goes on with a lease that an earlier agent process has taken over, if one has.
+    pub(super) fn take_up(&self, lease: &Lease) {
+        if let Ok(Some(order)) = record::read(&lease.folder().join(DETACHED)) {
+            self.hold(lease.clone(), order);
+        }
+    }
+
+    fn hold(&self, lease: Lease, order: Order) {
+        let service = self.clone();
+        self.workers.context().tasks.spawn(async move {
+            service.stop.run_until_cancelled(service.see_through(&lease, order)).await;
+        });
+    }
+
+    async fn see_through(&self, lease: &Lease, Order { job, secret, results }: Order) {
+        let (worker, epoch) = (lease.roots().worker().to_owned(), lease.epoch());
+        let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
+        let finished = async {
+            let exit = end_of(lease).await?;
+            if !results.is_empty() {
+                self.keep_results(lease, &proof, results).await;
+            }
+            Some(exit)
+        };
+        let exit = tokio::select! {
+            exit = finished => exit,
+            is_interrupted = self.renew(&proof) => if is_interrupted { None } else { return },
+        };
+        let exit_code = exit.map(|exit| if exit.signal == 0 { exit.code } else { 128 + exit.signal });
+        let outcome = if exit_code == Some(0) { JobOutcome::Success } else { JobOutcome::Failure }.into();
+        let exit_code = exit_code.map(|code| code.cast_unsigned() & 0xff);
+        let request = ReturnWorkerRequest { worker, job_id: job, epoch, secret, outcome, request: None, exit_code };
+        if let Err(error) = self.workers.context().link.ask(&request).await {
+            tracing::debug!(worker = request.worker, epoch, %error, "the lease of a detached job has ended otherwise");
+        }
+    }
+
+    /// Renews until that is refused. True: the job is lost, and the worker is still to be returned.
+    async fn renew(&self, proof: &LeaseProof) -> bool {
+        let LeaseProof { worker, epoch, secret, .. } = proof.clone();
+        let request = RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::TTL) }] };
+        loop {
+            let answer = self.workers.context().link.ask(&request).await;
+            let Some(result) = answer.ok().and_then(|mut answer| answer.results.pop()) else { return false };
+            if !result.refused.is_empty() {
+                return result.interrupted;
+            }
+            let after = duration(result.renew_after.as_ref()).unwrap_or_default();
+            tokio::time::sleep(after.clamp(limits::RENEW[0], limits::RENEW[1])).await;
+        }
+    }
+
+    /// Has the job's user copy the results into output of its own.
+    async fn keep_results(&self, lease: &Lease, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
+        let request = ExecuteRequest {
+            execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS.to_owned() }),
+            command: vec![RESULTS.to_owned()],
+            copy: Some(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }),
+            ..Default::default()
+        };
+        let mut backoff = BACKOFF;
+        loop {
+            match self.start_apart(request.clone()).await {
+                Ok(_) => return drop(end_of(&lease.execution(Some(RESULTS))).await),
+                Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(backoff.pause()).await,
+                Err(status) => {
+                    return tracing::info!(
+                        worker = proof.worker,
+                        why = status.message(),
+                        "a job's results are not kept"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// Waits until a command runs or has failed to: its caller is about to go, and is to learn of a program that is not there.
+pub(super) async fn until_spawned(execution: &Lease) {
+    let began = Instant::now();
+    while began.elapsed() < limits::SPAWN
+        && supervisor_record(execution).is_ok_and(|record| record.is_some_and(|record| record.main.is_none()))
+        && matches!(execution_state(execution).await, Ok(ExecutionState::Running { .. }))
+    {
+        tokio::time::sleep(limits::LOOK / 10).await;
+    }
+}
+
+/// How a command has ended; none if that will never be known.
+async fn end_of(execution: &Lease) -> Option<Exit> {
+    let (changes, began) = (Changes::of(execution), Instant::now());
+    loop {
+        match execution_state(execution).await {
+            Ok(ExecutionState::Ended(exit)) => return Some(exit),
+            Ok(ExecutionState::Lost { .. }) => return None,
+            Ok(ExecutionState::None) if began.elapsed() > limits::START => return None,
+            Ok(ExecutionState::None | ExecutionState::Running { .. }) | Err(_) => {}
+        }
+        tokio::join!(changes.next(), tokio::time::sleep(limits::LOOK));
+    }
+}

@@ -1,0 +1,135 @@
+//! OutputService: a job's commands and output, for its holder and for visitors, also after its lease.
+//!
+//! Each call reads one part and is judged by itself, so that whoever has lost the right gets no further line.
+//!
+//! Never here: where output lies; see `supervisor::commands`.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::{Duration, SystemTime};
+
+use remuda_wire::agent::v1::output_service_server::OutputService;
+use remuda_wire::agent::v1::{
+    JobCommand, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, ReadOutputRequest,
+    ReadOutputResponse,
+};
+use tokio::time::Instant;
+use tonic::{Code, Request, Response, Status};
+
+use super::refusal::refused;
+use super::{Executions, blocking, check, grant, prove, status_of, visits};
+use crate::host::Lease;
+use crate::supervisor::commands::{self, CommandRecord, JobRecord};
+use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
+use crate::transfer;
+
+/// Bytes of each stream in one answer: both are well below the 4 MiB that gRPC's receivers take.
+const CHUNK: usize = 1 << 20;
+/// The longest wait for output.
+const WAIT: Duration = Duration::from_secs(5);
+
+impl Executions {
+    /// What is known of the job, and whether its lease has ended. The caller is its holder, unless the cluster has vouched for it.
+    async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(Lease, Option<JobRecord>, bool), Status> {
+        let handle = self.handle(proof)?;
+        let lease = self.lease(&handle.name, proof.epoch, None)?;
+        // Before the commands are read: none is started after this.
+        let status = handle.status().borrow().clone();
+        let open = status.lease.filter(|open| open.epoch == proof.epoch);
+        let is_over = open.is_none() && status.facts.seen > proof.epoch;
+        let looked = lease.clone();
+        let job = blocking(move || commands::of(&looked)).await?;
+        match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
+            _ if job.is_none() && is_over => return Err(not_kept(self.host.keeps_output())),
+            _ if is_visitor => {}
+            (Some(job), _) => prove(proof, &job.secret_sha256)?,
+            (None, Some(open)) => prove(proof, &open.secret_sha256)?,
+            (None, None) => prove(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
+        }
+        Ok((lease, job, is_over))
+    }
+}
+
+#[tonic::async_trait]
+impl OutputService for Executions {
+    async fn list_commands(
+        &self,
+        request: Request<ListCommandsRequest>,
+    ) -> Result<Response<ListCommandsResponse>, Status> {
+        let proof = check::subject(request.get_ref().lease.as_ref(), None)?.proof;
+        let (_, job, over) = self.job(proof, self.visit(proof).await?.is_some()).await?;
+        let commands = job.into_iter().flat_map(|job| job.commands).map(command_out).collect();
+        Ok(Response::new(ListCommandsResponse { commands, over }))
+    }
+
+    async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {
+        let request = request.into_inner();
+        let proof = check::subject(request.lease.as_ref(), None)?.proof;
+        let visit = self.visit(proof).await?;
+        let (lease, job, _) = self.job(proof, visit.is_some()).await?;
+        let (id, commands) = (Some(&*request.id).filter(|id| !id.is_empty()), job.map(|job| job.commands));
+        let commands = commands.unwrap_or_default();
+        // Only an id that is on record becomes a path.
+        let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
+        let command = command.ok_or_else(|| not_kept(true))?;
+        let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
+        let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
+        let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
+        let (changes, until) = (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(WAIT));
+        let answer = loop {
+            let execution = execution.clone();
+            let answer = blocking(move || read(&execution, offsets, is_last)).await?;
+            let Some(changes) = changes.as_ref().filter(|_| answer == ReadOutputResponse::default()) else {
+                break answer;
+            };
+            if tokio::time::timeout_at(until, changes.next()).await.is_err() || self.stop.is_cancelled() {
+                break answer;
+            }
+        };
+        if visit.is_some_and(|visit| visit.ended.is_cancelled()) {
+            Err(visits::ended())
+        } else {
+            Ok(Response::new(answer))
+        }
+    }
+}
+
+/// `is_last`: whoever has all of this has what the job was run for.
+fn read(execution: &Lease, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
+    // Asked before the output is read: what had ended by now has written all.
+    let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
+    let next = |stream, offset| {
+        let chunk = commands::peek(execution, stream, offset, CHUNK)?;
+        std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
+    };
+    let (stdout, stderr) = (next(Stream::Stdout, offsets[0])?, next(Stream::Stderr, offsets[1])?);
+    let ended = !is_running && stdout.is_none() && stderr.is_none();
+    if ended && is_last {
+        execution.roots().host().archive().mark_read(execution.epoch());
+    }
+    Ok(ReadOutputResponse { stdout, stderr, ended })
+}
+
+fn command_out(command: CommandRecord) -> JobCommand {
+    let path = |word: String| transfer::to_word(OsStr::new(&word)).into_vec();
+    let (words, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
+    JobCommand {
+        id: command.id.unwrap_or_default(),
+        command: words,
+        started_at: Some((SystemTime::UNIX_EPOCH + Duration::from_millis(command.started_unix_ms)).into()),
+        running: command.running,
+        exit: command.exit.as_ref().map(status_of),
+        stdout_bytes: command.bytes[0],
+        stderr_bytes: command.bytes[1],
+        readable: command.readable,
+        results: paths.into_iter().map(path).collect(),
+    }
+}
+
+fn not_kept(keeps_any: bool) -> Status {
+    let words = match keeps_any {
+        true => "the job ran no such command, or its output has made way for that of later jobs",
+        false => "this host keeps no output of ended jobs: it is set so, or its jobs could read each other's",
+    };
+    refused(Code::NotFound, "OUTPUT_NOT_KEPT", words, &[])
+}

@@ -1,0 +1,246 @@
+//! Which jobs there are, and which one a name means.
+//!
+//! One waits as an acquire in a pool's queue, runs as the lease of a worker, and has a row of its own once it has ended. They are
+//! asked for in this order, so that none is missed that moves on meanwhile.
+//!
+//! Never here: how they are shown.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use remuda_client::{Client, Error, Paged as _};
+use remuda_wire::reasons;
+use remuda_wire::v1::{
+    Job, ListEndedJobsRequest, ListWaitersRequest, ListWorkersRequest, Role, Waiter, WhoAmIRequest, Worker, job, worker,
+};
+
+use crate::cells::short;
+use crate::failure::Failure;
+use crate::names;
+
+/// The label that has a job's team.
+const TEAM: &str = "team";
+/// Ended jobs of one name among which the caller's own is sought.
+const NAMESAKES: usize = 100;
+
+/// A job.
+#[derive(Debug, Clone)]
+pub(crate) enum Found {
+    Waiting(Waiter),
+    /// It has or had a worker. The text says what is special about one that runs.
+    Leased(Job, String),
+}
+
+/// Which jobs are asked for.
+#[derive(Debug, Default)]
+pub(crate) struct Query {
+    /// `pools/{pool}`; empty for all of the caller's.
+    pub(crate) pool: String,
+    /// `NAME`, or `NAME@NUMBER` for one of several.
+    pub(crate) name: Option<String>,
+    pub(crate) team: Option<String>,
+    /// Only those that have ended and not succeeded.
+    pub(crate) failed: bool,
+    /// So many of those that have ended, at most.
+    pub(crate) ended: usize,
+}
+
+impl Found {
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Waiting(waiter) => &waiter.job_id,
+            Self::Leased(job, _) => &job.job_id,
+        }
+    }
+
+    /// What tells it from others of its name.
+    fn number(&self) -> u64 {
+        match self {
+            Self::Waiting(waiter) => waiter.waiter,
+            Self::Leased(job, _) => job.epoch,
+        }
+    }
+
+    /// The name that means no other.
+    pub(crate) fn exact_name(&self) -> String {
+        format!("{}@{}", self.name(), self.number())
+    }
+
+    pub(crate) fn holder(&self) -> &str {
+        match self {
+            Self::Waiting(waiter) => &waiter.holder,
+            Self::Leased(job, _) => &job.holder,
+        }
+    }
+
+    pub(crate) fn labels(&self) -> &HashMap<String, String> {
+        match self {
+            Self::Waiting(waiter) => &waiter.job_labels,
+            Self::Leased(job, _) => &job.job_labels,
+        }
+    }
+
+    /// Whether it waits or runs.
+    pub(crate) fn is_live(&self) -> bool {
+        !matches!(self, Self::Leased(job, _) if job.state() != job::State::Running)
+    }
+
+    /// Its worker, or the pool that it waits in.
+    pub(crate) fn place(&self) -> String {
+        match self {
+            Self::Waiting(waiter) => short(&waiter.pool),
+            Self::Leased(job, _) => short(&job.worker),
+        }
+    }
+}
+
+/// A name, and the number behind it. Numbers are tokens, which have more digits than a job's own name would.
+pub(crate) fn split(name: &str) -> (&str, Option<u64>) {
+    let numbered = name.rsplit_once('@').filter(|(_, digits)| digits.len() > 15);
+    numbered.and_then(|(name, digits)| Some((name, Some(digits.parse().ok()?)))).unwrap_or((name, None))
+}
+
+/// Those that wait in the order of their queues, then those that run and those that have ended, the newest first.
+pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<Found>, Error> {
+    let (name, number) = query.name.as_deref().map(split).map_or((None, None), |(name, number)| (Some(name), number));
+    let mut jobs = if query.failed { Vec::new() } else { live(client, &query.pool).await? };
+    jobs.retain(|job| {
+        name.is_none_or(|name| name == job.name())
+            && number.is_none_or(|number| number == job.number())
+            && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM) == Some(team))
+    });
+    let mut request = ListEndedJobsRequest {
+        parent: query.pool.clone(),
+        job_id: name.unwrap_or_default().to_owned(),
+        selector: query.team.as_ref().map(|team| format!("{TEAM}={team}")).unwrap_or_default(),
+        failed: query.failed,
+        ..Default::default()
+    };
+    let mut ended: Vec<Job> = Vec::new();
+    while ended.len() < query.ended {
+        let wanted = if number.is_some() { usize::MAX } else { query.ended - ended.len() };
+        request.page_size = i32::try_from(wanted.min(1000)).unwrap_or_default();
+        let page = match client.ask(request.clone()).await {
+            Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => break,
+            page => page?,
+        };
+        ended.extend(page.jobs.into_iter().filter(|job| number.is_none_or(|number| number == job.epoch)));
+        if page.next_page_token.is_empty() || (number.is_some() && !ended.is_empty()) {
+            break;
+        }
+        request.at_page(page.next_page_token);
+    }
+    let epochs: std::collections::HashSet<u64> = ended.iter().map(|job| job.epoch).collect();
+    jobs.retain(|job| !epochs.contains(&job.number()));
+    jobs.extend(ended.into_iter().map(|job| Found::Leased(job, String::new())));
+    Ok(jobs)
+}
+
+/// Those that wait and run.
+async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
+    let (mut waiting, mut running) = match live_in(client, pool).await {
+        // An account for some pools may only ask about each of them.
+        Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
+            let mut all = (Vec::new(), Vec::new());
+            for pool in names::pools(client).await? {
+                let (waiting, running) = live_in(client, &names::pool(&pool)).await?;
+                all.0.extend(waiting);
+                all.1.extend(running);
+            }
+            all
+        }
+        all => all?,
+    };
+    running.sort_by_key(|job| Reverse(job.number()));
+    waiting.append(&mut running);
+    Ok(waiting)
+}
+
+async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>), Error> {
+    let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
+    let waiters = match queue {
+        Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
+            crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
+            Vec::new()
+        }
+        queue => queue?.waiters,
+    };
+    let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
+    let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
+    Ok((waiters.into_iter().map(Found::Waiting).collect(), busy.workers.into_iter().filter_map(running).collect()))
+}
+
+fn running(mut worker: Worker) -> Option<Found> {
+    let lease = worker.lease?;
+    let about = match &worker.cordon {
+        _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
+        _ if lease.agent_silent => "its host does not answer".to_owned(),
+        Some(cordon) if cordon.drain_deadline_ms > 0 => format!("is to be stopped: {} drains its worker", cordon.actor),
+        _ => String::new(),
+    };
+    let job = Job {
+        job_id: lease.job_id,
+        epoch: lease.epoch,
+        state: job::State::Running.into(),
+        host: worker.labels.remove("host").unwrap_or_default(),
+        worker: worker.name,
+        holder: lease.holder,
+        job_labels: lease.job_labels,
+        began_at: lease.granted_at,
+        execution_endpoint: lease.execution_endpoint,
+        ..Default::default()
+    };
+    Some(Found::Leased(job, about))
+}
+
+/// The caller's team and role; none without an account.
+pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Error> {
+    let account = match client.ask(WhoAmIRequest {}).await {
+        Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => None,
+        answer => answer?.account,
+    };
+    Ok(account.map(|account| {
+        let role = account.role();
+        (if account.team.is_empty() { account.name } else { account.team }, role)
+    }))
+}
+
+/// The jobs of this name, the one that is meant first. Those of other teams count only where the caller's has none.
+pub(crate) async fn named(client: &Client, name: &str, pool: &str) -> Result<Vec<Found>, Failure> {
+    let team = team(client).await?.map(|(team, _)| team);
+    let mut query = Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: NAMESAKES, failed: false };
+    let mut jobs = list(client, &query).await?;
+    if jobs.is_empty() && query.team.take().is_some() {
+        jobs = list(client, &query).await?;
+    }
+    if jobs.is_empty() {
+        return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists those of the last day")));
+    }
+    Ok(jobs)
+}
+
+/// The one job of this name that waits or runs; else the last that has ended.
+pub(crate) async fn only(client: &Client, name: &str) -> Result<Found, Failure> {
+    let mut jobs = named(client, name, "").await?;
+    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(Found::exact_name).collect();
+    if live.len() > 1 {
+        return Err(Failure::usage(format!(
+            "several jobs are called {name}, so name one: {}",
+            crate::cells::some(live, 8)
+        )));
+    }
+    Ok(jobs.swap_remove(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_behind_a_name_is_a_number() {
+        assert_eq!(split("a@b@1885601122667724807"), ("a@b", Some(1_885_601_122_667_724_807)));
+        for name in ["build", "build@17", "me@example.org", "x@99999999999999999999999"] {
+            assert_eq!(split(name), (name, None));
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! What opens a job: its own lease, where this user has started it on this machine; else a visit.
+//!
+//! Never here: the files, see `lease_file.rs`.
+
+use remuda_client::{Client, LeaseKey};
+use remuda_wire::v1::{GetTimeRequest, Job};
+
+use super::find::{self, Found};
+use crate::failure::Failure;
+use crate::lease_file;
+use crate::workers::actor;
+
+/// The job's own lease, with the place at which its agent is now.
+pub(crate) fn own(job: &Job) -> Option<LeaseKey> {
+    let is_meant = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
+    let held = || lease_file::stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_meant);
+    let key = lease_file::remembered(job.epoch).filter(is_meant).or_else(held)?;
+    Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
+}
+
+/// The lease or a visit. `enter`: to run commands, too.
+pub(crate) async fn open(client: &Client, job: &Job, enter: bool) -> Result<LeaseKey, Failure> {
+    match own(job) {
+        Some(key) => Ok(key),
+        None => Ok(client.visit(&job.worker.parse()?, job.epoch, enter, &actor()).await?),
+    }
+}
+
+/// What lets the caller run commands in the job of this name; none where no such job is known to the caller.
+pub(crate) async fn enter(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
+    let found = match find::only(client, name).await {
+        Err(Failure::NotFound(_)) => return Ok(None),
+        found => found?,
+    };
+    match &found {
+        Found::Leased(job, _) if found.is_live() => open(client, job, true).await.map(Some),
+        Found::Leased(job, _) => Err(Failure::NotFound(format!(
+            "{}, and its worker is cleaned; `remuda logs` has its output",
+            super::ending(job)
+        ))),
+        Found::Waiting(_) => Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why"))),
+    }
+}
+
+/// The lease of the last job that this user has started on this machine, in this cluster; of this name, if one is given.
+pub(crate) async fn last(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
+    let cluster = client.ask(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
+    let is_meant = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());
+    let held = lease_file::stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_meant);
+    Ok(held.chain(lease_file::all_remembered().find(is_meant)).max_by_key(|key| key.epoch))
+}

@@ -1,0 +1,91 @@
+//! `stop`: ends jobs that wait or run. And the jobs that an account leaves behind when it is removed.
+//!
+//! Never here: whose jobs one may stop; the cluster decides that.
+
+use remuda_client::{Client, Error, Patience};
+use remuda_wire::reasons;
+use remuda_wire::v1::StopJobRequest;
+use serde_json::json;
+
+use super::find::{self, Found, Query};
+use crate::args::{Context, StopArgs};
+use crate::cells;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::streams::note;
+use crate::workers::actor;
+
+/// A job may get its worker, and then end, between the look and the order.
+const TRIES: u32 = 3;
+
+pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let (mut failed, mut stopped) = (None::<Failure>, Vec::new());
+    for name in &args.jobs {
+        match stop_named(&client, name, &args.reason).await {
+            Ok((job, sentence)) if context.output == Format::Table => {
+                stopped.extend(job);
+                output::line(&remuda_daemon::escape::line(&sentence))?;
+            }
+            Ok((job, _)) => stopped.extend(job),
+            // The others are stopped all the same.
+            Err(failure) => failed.replace(failure).iter().for_each(Failure::print),
+        }
+    }
+    if context.output != Format::Table {
+        output::value(context.output, &json!({ "stopped": stopped }), Some("stopped"))?;
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// The job's exact name, unless it had ended; and what to say.
+async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
+    let mut tries = 0;
+    loop {
+        let job = find::only(client, name).await?;
+        let sentence = match &job {
+            Found::Leased(ended, _) if !job.is_live() => return Ok((None, format!("{}.", super::ending(ended)))),
+            Found::Leased(..) => format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.place()),
+            Found::Waiting(_) => format!("{} no longer waits.", job.name()),
+        };
+        tries += 1;
+        match order(client, &job, reason).await {
+            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < TRIES => {}
+            ordered => return Ok(ordered.map(|()| (Some(job.exact_name()), sentence))?),
+        }
+    }
+}
+
+async fn order(client: &Client, job: &Found, reason: &str) -> Result<(), Error> {
+    let by = StopJobRequest { actor: actor(), reason: reason.to_owned(), ..Default::default() };
+    let request = match job {
+        Found::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..by },
+        Found::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..by },
+    };
+    client.ask_with(Patience::default().with_effect(), request).await.map(drop)
+}
+
+/// Names the jobs of an account that was removed, or stops them. A detached one needs no account to go on.
+pub(crate) async fn of_account(client: &Client, account: &str, is_to_stop: bool) -> Result<(), Failure> {
+    let mut jobs = match find::list(client, &Query::default()).await {
+        // The caller may have removed its own account.
+        Err(_) if !is_to_stop => return Ok(()),
+        jobs => jobs?,
+    };
+    let holder = format!("accounts/{account}");
+    jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
+    let names = cells::some(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = remuda_daemon::escape::line(&names);
+    for job in jobs.iter().filter(|_| is_to_stop) {
+        match order(client, job, "its account was removed").await {
+            Err(error) if !error.is(reasons::JOB_NOT_FOUND.name) => return Err(error.into()),
+            _ => {}
+        }
+    }
+    match (jobs.is_empty(), is_to_stop) {
+        (true, _) => {}
+        (false, true) => note(format_args!("remuda: stopped {names}")),
+        (false, false) => note(format_args!("warning: its jobs may go on: {names}; `remuda stop` ends them")),
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! `fetch`: the files that `run --detach --fetch` has named, from the job's host to where `--fetch` would have put them.
+//!
+//! Never here: what may be written where; see `remuda_agent::transfer::project`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use remuda_agent::transfer::project::{self, Wanted};
+use remuda_agent::transfer::shown;
+use remuda_wire::agent::v1::JobCommand;
+use tokio::sync::mpsc;
+
+use super::pieces::Taker;
+use super::project::suffix_of;
+use super::words::Words;
+use super::{CALLS, REMOVAL, end_of, failure, in_thread};
+use crate::args::{Context, JobArgs};
+use crate::cells;
+use crate::failure::Failure;
+use crate::output;
+use crate::project::{Project, result_path};
+use crate::run::reader::Reader;
+use crate::run::status;
+use crate::signals::Signals;
+use crate::terminal::StatusLine;
+
+/// Between two looks at a job that has not ended.
+const LOOK: Duration = Duration::from_millis(250);
+
+pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failure> {
+    let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
+    let fetched = tokio::select! {
+        fetched = fetch_all(context, args, busy) => fetched,
+        _ = signals.next() => Err(Failure::Interrupted),
+    };
+    // What was cut off is removed.
+    let _ = tokio::time::timeout(REMOVAL, idle.recv()).await;
+    fetched
+}
+
+async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
+    let mut reader = Reader::find(context.client()?, args.job.as_deref(), true).await?;
+    let (results, since) = results(&mut reader).await?;
+    // The host says which paths were asked for, and is believed no further than `--fetch` itself.
+    let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
+    let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
+    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: suffix_of(&reader.key) };
+    let (words, (pieces, arrived)) = (Words::default(), mpsc::channel(CALLS));
+    let writing = in_thread(Some(busy), &words, move |report| project::fetch(&wanted, Taker::new(arrived), report));
+    let (mut offsets, mut said) = ([0; 2], Vec::new());
+    loop {
+        let answer = reader.read(&results.id, offsets, false).await?;
+        if let Some(chunk) = answer.stdout {
+            if chunk.offset > offsets[0] {
+                let size = cells::size(results.stdout_bytes);
+                return Err(Failure::other(format!(
+                    "the results had {size}, more than their host keeps: 8 times job_output_bytes"
+                )));
+            }
+            offsets[0] += chunk.data.len() as u64;
+            // A thread that takes nothing more has all, or says why not.
+            let _ = pieces.send(chunk.data).await;
+        }
+        if let Some(chunk) = answer.stderr {
+            offsets[1] = chunk.offset + chunk.data.len() as u64;
+            said.extend(chunk.data);
+        }
+        if answer.ended {
+            break;
+        }
+    }
+    drop(pieces);
+    String::from_utf8_lossy(&said).lines().for_each(|line| words.say(remuda_daemon::escape::line(line).into_owned()));
+    let (fetched, missing) = end_of(writing).await.map_err(|error| failure(&error))?;
+    words.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
+    fetched.iter().try_for_each(|path| output::line(&shown(path)))
+}
+
+/// The results, once the job has ended; and when it began.
+async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failure> {
+    let mut line = StatusLine::default();
+    loop {
+        let listed = reader.commands().await?;
+        let began = listed.commands.first().and_then(|first| first.started_at?.try_into().ok());
+        match listed.commands.into_iter().find(|command| !command.results.is_empty() && !command.running) {
+            Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
+            None if listed.over => {
+                let job = &reader.key.job;
+                let why = "only `run --detach --fetch` keeps files, of a job that ends by itself";
+                return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
+            }
+            None => line.show(&format!("waiting for the end of {}", reader.key.job)),
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}

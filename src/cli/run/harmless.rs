@@ -1,0 +1,66 @@
+//! A job's output for a terminal: text and colours, and nothing that moves about the screen, sets a title or the clipboard, or makes
+//! the terminal type.
+//!
+//! Never here: output that goes to a file or a pipe; that stays as it is.
+
+use std::io::Write as _;
+
+use anstyle_parse::{Params, Parser, Perform};
+
+/// Filters one stream. A sequence may be cut anywhere between two pieces.
+#[derive(Default)]
+pub(super) struct Harmless(Parser);
+
+impl Harmless {
+    pub(super) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let mut kept = Kept(Vec::with_capacity(bytes.len()));
+        for byte in bytes {
+            if *byte == b'\n' {
+                // A sequence that never ends hides no more than the rest of its line.
+                self.0 = Parser::default();
+            }
+            self.0.advance(&mut kept, *byte);
+        }
+        kept.0
+    }
+}
+
+struct Kept(Vec<u8>);
+
+impl Perform for Kept {
+    fn print(&mut self, letter: char) {
+        if !letter.is_control() {
+            self.0.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        }
+    }
+
+    fn execute(&mut self, byte: u8) {
+        if matches!(byte, b'\n' | b'\r' | b'\t') {
+            self.0.push(byte);
+        }
+    }
+
+    fn csi_dispatch(&mut self, params: &Params, intermediates: &[u8], ignore: bool, action: u8) {
+        // Colours, and the erasing of a line by which progress bars work.
+        if matches!(action, b'm' | b'K') && intermediates.is_empty() && !ignore {
+            let joined = |numbers: &[u16]| numbers.iter().map(u16::to_string).collect::<Vec<_>>().join(":");
+            let params = params.iter().map(joined).collect::<Vec<_>>().join(";");
+            let _ = write!(self.0, "\x1b[{params}{}", char::from(action));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colours_stay_and_other_sequences_go_wherever_they_are_cut() {
+        let job = "\x1b[1;31mrö\tt\x1b[0m\x1b]0;title\x07\x1b]52;c;eA==\x1b\\\x1b[6n\x1b[2J\x1bc\u{9b}\x07\r\n\x1b]8;open\nnext";
+        for cut in 0..job.len() {
+            let (mut filter, (first, second)) = (Harmless::default(), job.as_bytes().split_at(cut));
+            let shown = String::from_utf8([filter.pass(first), filter.pass(second)].concat()).unwrap();
+            assert_eq!(shown, "\x1b[1;31mrö\tt\x1b[0m\r\n\nnext", "{cut}");
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! `logs`: the output of a job that runs or has ended. It only looks: the job waits for nothing here, and Ctrl-C ends the looking.
+//!
+//! Never here: how the job is found and read, see `reader.rs`.
+
+use std::collections::HashSet;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use remuda_client::execution::Output;
+use remuda_wire::agent::v1::JobCommand;
+use remuda_wire::v1::job::State;
+use tokio::sync::mpsc;
+
+use super::harmless::Harmless;
+use super::reader::Reader;
+use super::screen::{self, OutputError, Stream};
+use super::{OURS, explain, signalled, status};
+use crate::args::{Context, LogsArgs};
+use crate::failure::Failure;
+use crate::signals::Signals;
+use crate::{cells, jobs, terminal};
+
+/// Between two looks for a further command.
+const LOOK: Duration = Duration::from_millis(250);
+/// Bytes at the end of each stream in which `--tail` looks for its lines.
+const TAIL: u64 = 8 << 20;
+
+pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
+    let shown = async {
+        let (mut signals, (outputs, mut errors)) = (Signals::new()?, screen::start());
+        let shown = async move {
+            let reader = Reader::find(context.client()?, args.job.as_deref(), args.follow).await?;
+            show(reader, &args, &mut Printer::new(outputs)).await
+        };
+        let (mut shown, mut ended) = (std::pin::pin!(shown), None);
+        loop {
+            tokio::select! {
+                status = &mut shown, if ended.is_none() => ended = Some(status),
+                // The channel closes when all is written.
+                error = errors.recv() => match error {
+                    Some(OutputError::Unread(_)) => return Ok(0),
+                    Some(OutputError::Failed(error)) => {
+                        return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
+                    }
+                    None => return ended.unwrap_or(Err(Failure::Unread)),
+                },
+                signal = signals.next() => return Ok(signalled(signal)),
+            }
+        }
+    };
+    shown.await.map_or_else(|failure| failure.report(), ExitCode::from)
+}
+
+/// The status to end with.
+async fn show(mut reader: Reader, args: &LogsArgs, printer: &mut Printer) -> Result<u8, Failure> {
+    let mut seen = HashSet::new();
+    let commands = loop {
+        let mut listed = match reader.commands().await {
+            Err(failure) if args.follow && reader.is_lost() => {
+                failure.print();
+                return Ok(OURS);
+            }
+            listed => listed?,
+        };
+        listed.commands.retain(|command| command.results.is_empty());
+        let is_alone = matches!(&listed.commands[..], [only] if only.id.is_empty());
+        let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
+        for command in &new {
+            if !is_alone || terminal::shows_notes() {
+                printer.note(&format!("$ {}", jobs::line_of(&command.command))).await?;
+            }
+            match print(&mut reader, command, args, printer).await {
+                Err(failure) if args.follow && reader.is_lost() => {
+                    printer.note(&format!("remuda: {}", failure.message())).await?;
+                    return Ok(OURS);
+                }
+                printed => printed?,
+            }
+        }
+        // Listed once more after its output, a command has its status.
+        if !args.follow || (listed.over && new.is_empty()) {
+            break listed.commands;
+        }
+        if new.is_empty() {
+            tokio::time::sleep(if is_alone { LOOK / 10 } else { LOOK }).await;
+        }
+    };
+    let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
+    own.into_iter().for_each(explain);
+    let job = reader.job().await.filter(|job| job.state() != State::Running);
+    if let Some(job) = job.as_ref().filter(|job| terminal::shows_notes() && job.state() != State::Succeeded) {
+        printer.note(&format!("remuda: {}", jobs::ending(job))).await?;
+    }
+    Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
+        _ if !args.follow => 0,
+        Some((State::Stopped | State::Lost | State::Expired, _)) => OURS,
+        Some((_, Some(code))) => u8::try_from(code).unwrap_or(OURS),
+        Some((State::Succeeded, None)) => 0,
+        _ => own.map_or(OURS, status),
+    })
+}
+
+async fn print(
+    reader: &mut Reader,
+    command: &JobCommand,
+    args: &LogsArgs,
+    printer: &mut Printer,
+) -> Result<(), Failure> {
+    if !command.readable {
+        return printer.note("remuda: its output went only to its caller").await;
+    }
+    let ends = [command.stdout_bytes, command.stderr_bytes];
+    let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL)) } else { [0; 2] };
+    // Held back until it is known which lines are the last.
+    let mut tail = args.tail.map(|lines| (lines, [Vec::new(), Vec::new()]));
+    loop {
+        let is_all = offsets[0] >= ends[0] && offsets[1] >= ends[1];
+        let is_enough = is_all && command.running && !args.follow;
+        let answer =
+            if is_enough { None } else { Some(reader.read(&command.id, offsets, is_all && tail.is_none()).await?) };
+        let (chunks, ended) =
+            answer.map_or(([None, None], true), |answer| ([answer.stdout, answer.stderr], answer.ended));
+        let is_silent = chunks == [None, None];
+        if let Some((lines, held)) = tail.take_if(|_| is_all || is_silent) {
+            for (stream, data) in [Stream::Stdout, Stream::Stderr].into_iter().zip(held) {
+                printer.print(stream, last_lines(&data, lines).to_vec()).await?;
+            }
+        }
+        for (at, stream, chunk) in [Stream::Stdout, Stream::Stderr]
+            .into_iter()
+            .zip(chunks)
+            .enumerate()
+            .filter_map(|(at, (stream, chunk))| Some((at, stream, chunk?)))
+        {
+            let missed = chunk.offset.saturating_sub(offsets[at]);
+            offsets[at] = chunk.offset + chunk.data.len() as u64;
+            if let Some((_, held)) = &mut tail {
+                held[at].extend(chunk.data);
+                continue;
+            }
+            if missed > 0 {
+                printer
+                    .note(&format!("remuda: {} are left out here: the host keeps only the end", cells::size(missed)))
+                    .await?;
+            }
+            printer.print(stream, chunk.data).await?;
+        }
+        if ended || (is_silent && !args.follow) {
+            return Ok(());
+        }
+    }
+}
+
+/// The last so many lines. One without an end counts.
+fn last_lines(data: &[u8], lines: usize) -> &[u8] {
+    let last = data.split_inclusive(|byte| *byte == b'\n').rev().take(lines);
+    &data[data.len() - last.map(<[u8]>::len).sum::<usize>()..]
+}
+
+/// Output and notes in their order. A terminal gets no control characters but colours: the job may be somebody else's.
+struct Printer {
+    outputs: mpsc::Sender<Output>,
+    filters: [Option<Harmless>; 2],
+    /// Whether the last line has its end.
+    is_whole: bool,
+}
+
+impl Printer {
+    fn new(outputs: mpsc::Sender<Output>) -> Self {
+        let filters = [terminal::shows_results(), terminal::shows_notes()].map(|shows| shows.then(Harmless::default));
+        Self { outputs, filters, is_whole: true }
+    }
+
+    async fn print(&mut self, stream: Stream, mut data: Vec<u8>) -> Result<(), Failure> {
+        if let Some(filter) = &mut self.filters[usize::from(stream == Stream::Stderr)] {
+            data = filter.pass(&data);
+            self.is_whole = data.last().map_or(self.is_whole, |last| *last == b'\n');
+        }
+        let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };
+        self.outputs.send(output).await.map_err(|_| Failure::Unread)
+    }
+
+    async fn note(&mut self, text: &str) -> Result<(), Failure> {
+        let begin = if std::mem::replace(&mut self.is_whole, true) { "" } else { "\n" };
+        let line = format!("{begin}{}\n", remuda_daemon::escape::line(text));
+        self.outputs.send(Output::Stderr(line.into_bytes())).await.map_err(|_| Failure::Unread)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_lines_are_those_of_tail() {
+        let last = |text: &'static str, lines| std::str::from_utf8(last_lines(text.as_bytes(), lines)).unwrap();
+        assert_eq!([0, 1, 2, 9].map(|lines| last("a\nb\nc", lines)), ["", "c", "b\nc", "a\nb\nc"]);
+        assert_eq!([last("a\n\n", 1), last("", 1)], ["\n", ""]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Ended jobs and visits: what is noted, and for how long.
+
+use super::accounts::create;
+use super::{Group, worker};
+use crate::account::Role;
+use crate::command::Command;
+use crate::id::{SecretHash, Token};
+use crate::job::{EndedJob, JobEnd, LiveJob, Visitor};
+use crate::lease::JobOutcome;
+use crate::limits;
+use crate::pool::PoolSpec;
+use crate::refusal::Refusal;
+use crate::row::{Table, decode_ended_job};
+use crate::selector::Labels;
+use crate::time::Millis;
+use crate::worker::StateKind;
+
+/// One free worker, `w`, on which any number of jobs may fail.
+fn group(level: u32) -> Group {
+    let mut spec = PoolSpec::default();
+    spec.faults.worker_jobs = 0;
+    let mut group = Group::new(spec);
+    group.ok(Command::RaiseFeatureLevel { level });
+    group.open(&[("w", Labels::new())]);
+    group.report("w");
+    group
+}
+
+fn run(group: &mut Group, job: &str, outcome: JobOutcome) {
+    let (id, epoch) = group.acquire(job);
+    group.give_back(&id, epoch, outcome).expect("it is held");
+    group.report("w");
+}
+
+/// As the durable copy has them, the newest first.
+fn ended(group: &Group) -> Vec<EndedJob> {
+    let rows = group.rows.iter().filter(|(key, _)| key[0] == Table::Job as u8);
+    rows.map(|(key, value)| decode_ended_job(key, value).expect("a job").1).collect()
+}
+
+fn stop(epoch: Token) -> Command {
+    Command::StopJob { job: LiveJob::Running(worker("w"), epoch), actor: "bob".into(), reason: "hangs".into() }
+}
+
+#[test]
+fn every_end_is_noted_from_its_feature_level_on_and_for_a_day() {
+    let mut group = group(limits::JOBS_LEVEL - 1);
+    run(&mut group, "early", JobOutcome::Success);
+    assert!(matches!(group.run(stop(Token(1))), Err(Refusal::LevelTooLow { .. })));
+    group.ok(Command::RaiseFeatureLevel { level: limits::JOBS_LEVEL });
+    run(&mut group, "green", JobOutcome::Success);
+    run(&mut group, "red", JobOutcome::Failure);
+    let (_, stopped) = group.acquire("stopped");
+    group.ok(stop(stopped));
+    group.reload();
+    group.report("w");
+    assert_eq!(group.kind("w"), StateKind::Available, "the worker stays in use");
+    group.acquire("expired");
+    assert!(group.run(stop(stopped)).is_err(), "a late copy does not meet the next job");
+    group.wait(Millis::secs(40));
+    let ends: Vec<_> = ended(&group).into_iter().map(|job| (job.job.to_string(), job.end)).collect();
+    let by_bob = JobEnd::Stopped { actor: "bob".into(), reason: "hangs".into() };
+    let wanted =
+        [("expired", JobEnd::Expired), ("stopped", by_bob), ("red", JobEnd::Failed), ("green", JobEnd::Succeeded)];
+    assert_eq!(ends, wanted.map(|(job, end)| (job.to_owned(), end)));
+    group.report("w");
+    group.wait(limits::RETURNS_AGE_MAX.plus(Millis::mins(1)));
+    assert_eq!(ended(&group), []);
+}
+
+#[test]
+fn failed_jobs_go_last_and_leave_room_for_the_others() {
+    let mut group = group(limits::JOBS_LEVEL);
+    group.checked = false;
+    let mut flood = |count: usize, outcome| {
+        (0..count).for_each(|_| run(&mut group, "job", outcome));
+        group.reload();
+        group.settle();
+        let failed = ended(&group).iter().filter(|job| job.end == JobEnd::Failed).count();
+        (failed, ended(&group).len() - failed)
+    };
+    let most = limits::RETURNS_MAX;
+    flood(10, JobOutcome::Failure);
+    assert_eq!(flood(2 * most, JobOutcome::Success), (10, most - 10));
+    assert_eq!(flood(2 * most, JobOutcome::Failure), (limits::FAILED_JOBS_KEPT, most - limits::FAILED_JOBS_KEPT));
+    assert_eq!(group.state.check(), Ok(()));
+}
+
+#[test]
+fn a_visit_ends_after_an_hour_or_with_its_account_and_readers_make_way_first() {
+    let mut group = group(limits::JOBS_LEVEL);
+    let visit = |group: &mut Group, number: u8, enters| {
+        let (secret, account, actor) = (SecretHash([number; 32]), "bob".into(), "bob".into());
+        let visitor = Box::new(Visitor { epoch: Token(7), secret, account, actor, enters });
+        group.ok(Command::VisitJob { worker: worker("w"), job: "j".into(), visitor });
+    };
+    let lasting = |group: &Group, epoch| {
+        let (state, worker) = (&group.state, worker("w"));
+        let lasts = |number: &u8| state.visit((&worker, Token(epoch)), &SecretHash([*number; 32]), state.log_time());
+        (0..9).filter(|number| lasts(number).is_some()).collect::<Vec<_>>()
+    };
+    group.ok(create("bob", Role::Client));
+    (0..5).for_each(|number| visit(&mut group, number, number == 0));
+    group.reload();
+    assert_eq!((lasting(&group, 7), lasting(&group, 8)), (vec![0, 3, 4], vec![]));
+    group.ok(Command::RemoveAccount { account: "bob".into() });
+    assert_eq!(lasting(&group, 7), []);
+    group.ok(create("bob", Role::Client));
+    visit(&mut group, 5, true);
+    assert_eq!(lasting(&group, 7), [5], "an account of the same name is another");
+    group.wait(limits::VISIT);
+    assert_eq!(lasting(&group, 7), []);
+}

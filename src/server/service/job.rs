@@ -1,0 +1,239 @@
+//! JobService: jobs that have ended, stopping a job, and visits.
+//!
+//! A job's team never changes, so whose it is can be judged before anything is proposed.
+//!
+//! Invariants
+//! * Without accounts there are no visits: whoever reaches a replica, a job included, could enter every job.
+//!
+//! Never here: commands and output; `job/relay.rs` only passes them on.
+
+mod relay;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use remuda_registry::job::{EndedJob, JobEnd, LiveJob, Visitor};
+use remuda_registry::row::{self, Table};
+use remuda_registry::warm::TEAM_LABEL;
+use remuda_registry::{Command, JobId, Request, Revision, Token, WorkerId};
+use remuda_wire::convert::job::{ended_out, lease_in, running_out, stop_in, visit_out};
+use remuda_wire::convert::{Violations, limits};
+use remuda_wire::name::{self, Parent};
+use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
+
+use super::call::call;
+use super::read_in;
+use crate::access::{self, About};
+use crate::failure::Failure;
+use crate::pages::query_hash;
+use crate::raft::Rows;
+use crate::replica::Replica;
+
+/// Rows read at once.
+const CHUNK: usize = 500;
+
+/// Jobs.
+pub struct JobService {
+    replica: Arc<Replica>,
+}
+
+impl JobService {
+    /// The service of a replica.
+    pub fn new(replica: Arc<Replica>) -> Self {
+        Self { replica }
+    }
+}
+
+impl v1::job_service_server::JobService for JobService {
+    call!(JobService, get_job, v1::GetJobRequest, v1::GetJobResponse, |service, request, deadline| get(
+        &service.replica,
+        request,
+        deadline
+    ));
+    call!(
+        JobService,
+        list_ended_jobs,
+        v1::ListEndedJobsRequest,
+        v1::ListEndedJobsResponse,
+        |service, request, deadline| list(&service.replica, request, deadline)
+    );
+    call!(JobService, stop_job, v1::StopJobRequest, v1::StopJobResponse, |service, request, deadline| stop(
+        &service.replica,
+        request,
+        deadline
+    ));
+    call!(JobService, visit_job, v1::VisitJobRequest, v1::VisitJobResponse, |service, request, deadline| visit(
+        &service.replica,
+        request,
+        deadline
+    ));
+    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| check(
+        &service.replica,
+        request,
+        deadline
+    ));
+    call!(
+        JobService,
+        get_job_output,
+        v1::GetJobOutputRequest,
+        v1::GetJobOutputResponse,
+        |service, request, deadline| relay::read(&service.replica, request, deadline)
+    );
+}
+
+async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -> Result<v1::GetJobResponse, Failure> {
+    let mut found = Violations::default();
+    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    read_in(&mut found, request.read.as_ref());
+    let (worker, epoch) = found.finish(lease)?;
+    let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
+    let job = find(replica, &worker, epoch).await?;
+    let (visits, shown) = replica.node.read(|state| {
+        let own = state.visits(&worker).iter().filter(|visit| visit.visitor.epoch == epoch);
+        (own.map(visit_out).collect(), state.revision())
+    });
+    Ok(v1::GetJobResponse { header: Some(replica.read_header(point, shown)?), job: Some(job), visits })
+}
+
+/// A job that runs, or else one that has ended: in this order none is missed that ends meanwhile.
+async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<v1::Job, Failure> {
+    let node = &replica.node;
+    if let Some(job) = node.read(|state| running_out(state, (worker, epoch), node.log_time(state))) {
+        return Ok(job);
+    }
+    let ended = find_ended(&node.rows().await?, worker, epoch).await?;
+    let (return_id, job) = ended.ok_or_else(|| not_found(format!("{worker} has had no job with epoch {epoch}")))?;
+    Ok(node.read(|state| ended_out(state, return_id, &job)))
+}
+
+/// The return that follows a lease is its worker's first with a higher token.
+async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
+    let (from, until) = (row::return_key(worker, epoch), row::return_key(worker, Token(u64::MAX)));
+    let Some((_, value)) = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop() else { return Ok(None) };
+    let key = row::ended_job_key(row::decode_return(&value).map_err(Failure::unreadable)?.return_id);
+    let value = rows.get(key.clone()).await.map_err(Failure::unreadable)?;
+    let ended = value.map(|value| row::decode_ended_job(&key, &value)).transpose().map_err(Failure::unreadable)?;
+    Ok(ended.filter(|(_, job)| job.epoch == epoch))
+}
+
+fn not_found(message: impl Into<String>) -> Failure {
+    Failure::new(reasons::JOB_NOT_FOUND, message.into())
+}
+
+async fn list(
+    replica: &Replica,
+    request: v1::ListEndedJobsRequest,
+    deadline: Instant,
+) -> Result<v1::ListEndedJobsResponse, Failure> {
+    let mut found = Violations::default();
+    let parent = found.take("parent", name::parent(&request.parent));
+    let selector = found.take("selector", selector::parse(&request.selector));
+    let size = found.page_size("page_size", request.page_size);
+    let failed = if request.failed { "failed" } else { "" };
+    let query = query_hash(&["ended_jobs", &request.parent, &request.job_id, &request.selector, failed]);
+    let token = replica.pages.token_in(&mut found, &request.page_token, query);
+    read_in(&mut found, request.read.as_ref());
+    let (parent, selector) = found.finish(parent.zip(selector))?;
+    let about = if matches!(parent, Parent::All) { About::None } else { (&parent).into() };
+    let page = replica.page(about, token, query, request.read.as_ref(), deadline).await?;
+    let pools = replica.node.read(|state| access::caller().scope(state));
+    let message = |key: &[u8], value: &[u8]| {
+        let (return_id, job) = row::decode_ended_job(key, value).map_err(Failure::unreadable)?;
+        let is_below = match &parent {
+            Parent::All => pools.covers(&job.worker.pool),
+            Parent::Pool(pool) => job.worker.pool == *pool,
+            Parent::Worker(worker) => job.worker == *worker,
+        };
+        let is_meant = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
+            && !(request.failed && job.end == JobEnd::Succeeded)
+            && selector.matches(&job.labels);
+        Ok((is_below && is_meant).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
+    };
+    let (jobs, last) = page.collect(Table::Job, None, size, CHUNK, message).await?;
+    let header = Some(replica.page_header(&page, request.read.as_ref()));
+    Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
+}
+
+async fn stop(
+    replica: &Replica,
+    request: v1::StopJobRequest,
+    deadline: Instant,
+) -> Result<v1::StopJobResponse, Failure> {
+    let (job, command) = stop_in(&request)?;
+    let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
+    replica.prepare_read(about, None, deadline).await?;
+    replica.check_level(&command)?;
+    let gone = || not_found("the job neither waits nor runs there");
+    let live = replica.node.read(|state| match &job {
+        LiveJob::Waiting(id) => state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job_labels.clone())),
+        LiveJob::Running(id, epoch) => {
+            let lease = state.worker(id)?.lease().filter(|lease| lease.epoch == *epoch)?;
+            Some((id.pool.clone(), lease.job_labels.clone()))
+        }
+    });
+    let (pool, labels) = live.ok_or_else(gone)?;
+    access::check_team(&replica.node, &pool, labels.get(TEAM_LABEL).map(|team| &**team))?;
+    let late = [reasons::WAITER_NOT_FOUND, reasons::STALE_TOKEN, reasons::WRONG_STATE, reasons::WORKER_NOT_FOUND];
+    let done = replica.propose(Request::unmarked(command), deadline).await;
+    let done = done.map_err(|failure| if late.contains(&failure.reason) { gone() } else { failure })?;
+    Ok(v1::StopJobResponse { header: Some(replica.header(done.revision, false)) })
+}
+
+async fn visit(
+    replica: &Replica,
+    request: v1::VisitJobRequest,
+    deadline: Instant,
+) -> Result<v1::VisitJobResponse, Failure> {
+    let mut secret: [u8; 32] = rand::random();
+    secret[..VISIT_PREFIX.len()].copy_from_slice(VISIT_PREFIX);
+    let mut found = Violations::default();
+    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    let (actor, hash) = (found.text("actor", &request.actor, limits::ACTOR_MAX), found.secret("secret", &secret));
+    let (worker, epoch) = found.finish(lease)?;
+    replica.prepare_read(About::Worker(&worker), None, deadline).await?;
+    let caller = access::caller();
+    let account = caller.account().filter(|_| replica.access.is_required()).map(|caller| caller.account.clone());
+    let account = account.ok_or_else(|| {
+        Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, "without accounts only whoever started a job can look into it")
+    })?;
+    let job = find(replica, &worker, epoch).await?;
+    access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
+    if request.enter && job.state() != v1::job::State::Running {
+        return Err(not_found(format!("job {} has ended", job.job_id)));
+    }
+    let visitor = Box::new(Visitor { epoch, secret: hash, account, actor, enters: request.enter });
+    let command = Command::VisitJob { worker, job: JobId::from(job.job_id.as_str()), visitor };
+    replica.check_level(&command)?;
+    let done = replica.propose(Request::unmarked(command), deadline).await?;
+    let header = Some(replica.header(done.revision, false));
+    Ok(v1::VisitJobResponse { header, secret: secret.to_vec(), job: Some(job) })
+}
+
+async fn check(
+    replica: &Replica,
+    request: v1::CheckVisitRequest,
+    deadline: Instant,
+) -> Result<v1::CheckVisitResponse, Failure> {
+    let (_, visit, shown) = lasting(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
+    Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
+}
+
+/// The visit that is presented, if it lasts after all that was written before the call.
+async fn lasting(
+    replica: &Replica,
+    (worker, epoch, secret): (&str, u64, &[u8]),
+    deadline: Instant,
+) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
+    let mut found = Violations::default();
+    let (lease, secret) = (lease_in(&mut found, worker, epoch), found.secret("secret", secret));
+    let (worker, epoch) = found.finish(lease)?;
+    replica.prepare_read(About::Worker(&worker), None, deadline).await?;
+    let node = &replica.node;
+    let (visit, shown) =
+        node.read(|state| (state.visit((&worker, epoch), &secret, node.log_time(state)).cloned(), state.revision()));
+    Ok((worker, visit.ok_or_else(visit_ended)?, shown))
+}
+
+fn visit_ended() -> Failure {
+    Failure::new(reasons::VISIT_ENDED, "this visit has ended, or there never was one")
+}

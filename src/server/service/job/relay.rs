@@ -1,0 +1,73 @@
+//! Asks a job's agent for commands and output on behalf of a visitor who cannot reach it: the console in a browser.
+//!
+//! Invariants
+//! * Only the agent that has the job is called, and only for the account whose visit it is.
+//!
+//! Never here: keeping or logging what is passed on.
+
+use std::time::{Duration, Instant};
+
+use remuda_tls::Dialer;
+use remuda_wire::agent::v1::ListCommandsRequest;
+use remuda_wire::agent::v1::output_service_client::OutputServiceClient;
+use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::{reasons, v1};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
+
+use super::{find, lasting, visit_ended};
+use crate::access;
+use crate::failure::Failure;
+use crate::replica::Replica;
+
+/// For a connection to the agent.
+const CONNECT: Duration = Duration::from_secs(2);
+/// For its answer, which may wait for output for 5 s.
+const ANSWER: Duration = Duration::from_secs(8);
+
+pub(super) async fn read(
+    replica: &Replica,
+    request: v1::GetJobOutputRequest,
+    deadline: Instant,
+) -> Result<v1::GetJobOutputResponse, Failure> {
+    let asked = request.output.unwrap_or_default();
+    let proof = asked.lease.clone().unwrap_or_default();
+    let (worker, visit, shown) = lasting(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
+    if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
+        return Err(visit_ended());
+    }
+    let job = find(replica, &worker, visit.visitor.epoch).await?;
+    let host = if job.host.is_empty() { "the job's host" } else { &job.host };
+    let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("{host} does not answer this replica"));
+    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);
+    let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
+    let called = tokio::time::timeout(ANSWER, async {
+        if request.list {
+            answer.commands = Some(agent.list_commands(ListCommandsRequest { lease: Some(proof) }).await?.into_inner());
+        } else {
+            answer.output = Some(agent.read_output(asked).await?.into_inner());
+        }
+        Ok(())
+    });
+    called.await.map_err(|_| silent())?.map_err(|status| refusal(&status).unwrap_or_else(silent))?;
+    Ok(answer)
+}
+
+fn connect(endpoint: &str) -> Option<Channel> {
+    let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
+    Some(remuda_tls::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
+}
+
+/// What the agent has said, if it has.
+fn refusal(status: &Status) -> Option<Failure> {
+    if status.code() == Code::Unimplemented {
+        return Some(Failure::new(
+            reasons::OUTPUT_NOT_KEPT,
+            "the job's agent runs an earlier release, which shows none",
+        ));
+    }
+    let reason = reasons::find(&status.get_details_error_info()?.reason)?;
+    Some(Failure::new(reason, status.message()))
+}

@@ -1,0 +1,88 @@
+//! Jobs that run or have ended, and their visits.
+
+use remuda_registry::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit};
+use remuda_registry::{AgentId, LogTime, State, Token, WaiterId, WorkerId};
+
+use super::{Violations, duration, limits, map_of, timestamp};
+use crate::name;
+use crate::v1::{self, job};
+
+/// The worker and the lease that a request names.
+pub fn lease_in(found: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
+    found.require(epoch > 0, "epoch", "must be set");
+    Some((found.take("worker", name::worker(worker))?, Token(epoch)))
+}
+
+/// The job that is to be stopped, and the command for it.
+///
+/// # Errors
+/// All violations.
+pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry::Command), Violations> {
+    let mut found = Violations::default();
+    let job = if request.waiter == 0 {
+        lease_in(&mut found, &request.worker, request.epoch).map(|(worker, epoch)| LiveJob::Running(worker, epoch))
+    } else {
+        found.require(request.worker.is_empty() && request.epoch == 0, "waiter", "must not be set beside `worker`");
+        Some(LiveJob::Waiting(WaiterId(request.waiter)))
+    };
+    let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
+    let reason = found.text("reason", &request.reason, limits::REASON_MAX);
+    found.finish(job.map(|job| (job.clone(), remuda_registry::Command::StopJob { job, actor, reason })))
+}
+
+/// The job that holds a worker under this epoch, if one does.
+pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime) -> Option<v1::Job> {
+    let worker = state.worker(id)?;
+    let lease = worker.lease().filter(|lease| lease.epoch == epoch)?;
+    Some(v1::Job {
+        job_id: lease.job.to_string(),
+        worker: name::worker_name(id),
+        epoch: epoch.0,
+        state: job::State::Running.into(),
+        host: state.labels(worker).get(HOST_LABEL).map(ToString::to_string).unwrap_or_default(),
+        holder: lease.holder.to_string(),
+        job_labels: map_of(&lease.job_labels),
+        began_at: timestamp(lease.granted.wall_ms),
+        took: Some(duration(now.since(lease.granted.at))),
+        execution_endpoint: endpoint(state, &worker.agent),
+        ..Default::default()
+    })
+}
+
+/// A job that has ended, with the return that followed it.
+pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
+    let (how, stopped_by, stop_reason) = match &ended.end {
+        JobEnd::Succeeded => (job::State::Succeeded, "", ""),
+        JobEnd::Failed => (job::State::Failed, "", ""),
+        JobEnd::Stopped { actor, reason } => (job::State::Stopped, &**actor, &**reason),
+        JobEnd::Lost => (job::State::Lost, "", ""),
+        JobEnd::Expired => (job::State::Expired, "", ""),
+    };
+    v1::Job {
+        job_id: ended.job.to_string(),
+        worker: name::worker_name(&ended.worker),
+        epoch: ended.epoch.0,
+        state: how.into(),
+        host: ended.host.as_deref().unwrap_or_default().to_owned(),
+        holder: ended.holder.to_string(),
+        job_labels: map_of(&ended.labels),
+        began_at: timestamp(ended.began_wall_ms),
+        ended_at: timestamp(ended.ended_wall_ms),
+        took: Some(duration(ended.took)),
+        exit_code: ended.exit_code.map(u32::from),
+        stopped_by: stopped_by.to_owned(),
+        stop_reason: stop_reason.to_owned(),
+        return_name: name::return_name(&ended.worker, return_id),
+        execution_endpoint: endpoint(state, &ended.agent),
+    }
+}
+
+/// A visit, without its secret.
+pub fn visit_out(Visit { visitor, began }: &Visit) -> v1::Visit {
+    v1::Visit { actor: visitor.actor.to_string(), enters: visitor.enters, began_at: timestamp(began.wall_ms) }
+}
+
+fn endpoint(state: &State, agent: &AgentId) -> String {
+    let answering = state.agent(agent).filter(|agent| agent.session.is_some());
+    answering.map(|agent| agent.endpoint.to_string()).unwrap_or_default()
+}

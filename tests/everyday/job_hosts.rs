@@ -1,0 +1,81 @@
+//! Output and detached jobs when their host is in trouble: an agent that is killed, a host that is gone, far more output than is kept.
+
+use anyhow::Result;
+
+use crate::machine::Machine;
+
+/// `up SETTING..` starts an agent that keeps 64 KiB of each stream, and so 1 MiB in all; `down` kills it.
+const HOST: &str = r#"up() {
+    printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" "state_dir = '$HOME/agent'" "listen = '127.0.0.1:0'" 'job_output_bytes = 65536' 'drain = true' "$@" \
+        '[[workers]]' "pool = 'default'" "name = 'one'" "labels = { host = 'vm-2' }" > ~/agent.toml
+    remuda agent --config ~/agent.toml > /dev/null 2>&1 & agent=$!
+}
+down() { kill -9 $agent; wait $agent 2> /dev/null; }
+trap 'kill $agent; wait $agent' EXIT
+go() { for work in ~/agent/workers/*/leases/*/work; do touch $work/go; done; }"#;
+
+fn shows(cases: &[(&str, &str, &str)]) -> Result<()> {
+    let lines: Vec<String> = cases.iter().map(|(_, lines, _)| format!("{HOST}\n{lines}")).collect();
+    let cases: Vec<_> = cases.iter().zip(&lines).map(|((name, _, shown), lines)| (*name, &**lines, *shown)).collect();
+    Machine::with_dev(&["--workers", "0"])?.shows(&cases)
+}
+
+#[test]
+fn a_detached_job_and_its_reader_outlast_their_agent() -> Result<()> {
+    shows(&[
+        (
+            "the job ends while no agent runs",
+            "up; remuda run -d --job night --fetch report -- sh -c 'echo one; until [ -e go ]; do sleep 0.05; done; echo two | tee report; exit 3'
+            remuda logs -f night > said & reader=$!; when 'grep one said'
+            down; go; when 'ls ~/agent/workers/*/leases/*/exit.json'; up; wait $reader; echo $?; cat said; remuda fetch night; cat report",
+            "night\n3\none\ntwo\nreport\ntwo\n",
+        ),
+        ("the next agent has the output, too", "up; when 'remuda logs night'; remuda logs night", "one\ntwo\n"),
+        (
+            "the host is gone",
+            "up; remuda run --job gone --ttl 2s -- sh -c 'echo one; sleep 600' > /dev/null 2>&1 & holder=$!; when 'remuda logs gone | grep one'
+            remuda logs -f gone > said 2>&1 & reader=$!; when 'grep one said'; down; when 'remuda jobs gone | grep \"does not answer\"'
+            kill -9 $holder; wait $holder 2> /dev/null; wait $reader; echo $?; cat said; remuda logs gone 2>&1 | head -n 1; up; when 'remuda logs gone'",
+            "125\none\nremuda: vm-2 has the output, and does not answer; gone was lost after {}\nerror: vm-2 has the output, and does not answer; gone was lost{}\n",
+        ),
+    ])
+}
+
+#[test]
+fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
+    shows(&[
+        (
+            "a reader that has stopped (hpcloud/tail#127)",
+            "up; remuda run --job loud -- sh -c 'echo begun; until [ -e go ]; do sleep 0.05; done; seq 5000000' > all & holder=$!; when 'grep begun all'
+            remuda logs -f loud > said 2> notes & reader=$!; when 'grep begun said'; kill -STOP $reader
+            go; wait $holder; wc -l < all; kill -CONT $reader; wait $reader; tail -n 1 said; sort -u notes | tail -n 1",
+            "5000001\n5000000\nremuda: {} are left out here: the host keeps only the end\n",
+        ),
+        (
+            "failed jobs stay for longer, and a detached one until it is read",
+            "up; noisy='head -c 60000 /dev/urandom'
+            remuda run -d --job unread -- sh -c \"$noisy\"; remuda run --job red -- sh -c \"$noisy; false\" > /dev/null 2>&1
+            for n in $(seq 24); do remuda run --wait-clean --job green-$n -- sh -c \"$noisy\" > /dev/null 2>&1; done
+            when '! remuda logs green-1'; when '[ $(du -sk ~/agent/jobs | cut -f 1) -le 1200 ]'
+            for job in unread red green-24; do remuda logs $job 2> /dev/null | wc -c; done",
+            "unread\n60000\n60000\n60000\n",
+        ),
+        (
+            "results that are too large",
+            "up; remuda run -d --fetch large -- sh -c 'head -c 4000000 /dev/urandom > large' > /dev/null; remuda fetch; ls",
+            "error: the results had {}, more than their host keeps: 8 times job_output_bytes\nREADME\n",
+        ),
+        (
+            "a host that is to keep nothing",
+            "up 'keep_output_seconds = 0'; remuda run -d --job quiet -- echo hello; when 'remuda jobs quiet | grep \"was clean\"'
+            remuda logs quiet 2>&1 | head -n 1; when '[ -z \"$(ls ~/agent/jobs)\" ]'",
+            "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known\nquiet\n\
+             error: this host keeps no output of ended jobs{}\n",
+        ),
+        (
+            "a host whose jobs could read it",
+            "up \"containment = 'off'\"; remuda run --wait-clean -- echo hello; remuda logs 2>&1 | head -n 1; ls ~/agent/jobs",
+            "hello\nerror: this host keeps no output of ended jobs{}\n",
+        ),
+    ])
+}
