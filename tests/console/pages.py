@@ -3,7 +3,10 @@
 
 def addresses(cluster):
     last = cluster.ask("returns", "list")["returns"][0]["name"].split("/")
+    job = next(job for job in cluster.ask("jobs")["jobs"] if "endedAt" in job)
     return {
+        "jobs": "#/jobs",
+        "job": "#/jobs/{1}/{3}/{epoch}".format(*job["worker"].split("/"), epoch=job["epoch"]),
         "overview": "#/",
         "workers": "#/pools/-",
         "pool": "#/pools/default?by=host",

@@ -36,6 +36,7 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     console.click("button", "Find a worker, job, host or pool")
     console.type("goes-on")
     console.click("dialog a", "goes-on")
+    console.shows("goes-on has run for")
     console.click("main a", "host vm-7")
     console.shows("For all 2:")
     console.click("main button", "Maintenance…")

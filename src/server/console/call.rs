@@ -33,7 +33,8 @@ const TIMEOUT: &str = "10S";
 /// Before each message of gRPC: whether it is compressed, and its length.
 const FRAME_BYTES: usize = 5;
 /// Services whose calls operators give orders with. Leases belong to jobs, and sessions to agents.
-const ORDERS: [&str; 3] = ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService"];
+const ORDERS: [&str; 4] =
+    ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService", "remuda.v1.JobService"];
 
 /// An error as the page gets it.
 #[derive(Debug, Default, Serialize)]

@@ -32,10 +32,10 @@ files! {
     "image/svg+xml": "icon.svg";
     "text/javascript; charset=utf-8":
         "app.js" "actions.js" "api.js" "bounds.js" "charts.js" "dom.js" "finder.js" "fleet.js" "format.js" "grid.js"
-        "keys.js" "list.js" "live.js" "orders.js" "selector.js" "session.js" "start.js" "states.js" "store.js"
-        "timeline.js" "why.js"
-        "pages/cluster.js" "pages/events.js" "pages/filters.js" "pages/overview.js" "pages/pool.js" "pages/queue.js"
-        "pages/return.js" "pages/worker.js";
+        "jobs.js" "keys.js" "list.js" "live.js" "orders.js" "output.js" "selector.js" "session.js" "start.js"
+        "states.js" "store.js" "timeline.js" "why.js"
+        "pages/cluster.js" "pages/events.js" "pages/filters.js" "pages/job.js" "pages/jobs.js" "pages/overview.js"
+        "pages/pool.js" "pages/queue.js" "pages/return.js" "pages/worker.js";
 }
 
 /// A hash of all files: a page that hears of another one than its own loads itself anew.

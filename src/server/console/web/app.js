@@ -4,10 +4,13 @@ import { call, isLogin, Refused } from "./api.js";
 import { h, refill, s, say } from "./dom.js";
 import { find } from "./finder.js";
 import { brief, isLoopback, keepAges, poolId } from "./format.js";
+import { unstoppable } from "./jobs.js";
 import { help } from "./keys.js";
 import { quit, want } from "./live.js";
 import { cluster } from "./pages/cluster.js";
 import { events } from "./pages/events.js";
+import { job } from "./pages/job.js";
+import { jobs } from "./pages/jobs.js";
 import { overview } from "./pages/overview.js";
 import { pool } from "./pages/pool.js";
 import { ret } from "./pages/return.js";
@@ -24,6 +27,7 @@ const RETRY_MS = 2000;
 const [REPLICAS_MS, BROKEN_MS] = [30_000, 5000];
 
 const NAVIGATION = [
+  ["jobs", "#/jobs", "Jobs"],
   ["overview", "#/", "Overview"],
   ["pools", "#/pools/-", "Workers"],
   ["events", "#/events", "Events"],
@@ -55,7 +59,9 @@ let replicas = [];
 function address() {
   const [path = "", asked] = location.hash.replace(/^#\/?/, "").split("?");
   const [name = "", ...rest] = path.split("/");
-  return { name: name || "overview", rest, query: new URLSearchParams(asked) };
+  // Whoever is no operator has come for a job.
+  const first = !location.hash && state.account && !state.write ? "jobs" : "overview";
+  return { name: name || first, rest, query: new URLSearchParams(asked) };
 }
 
 /** The page of this address. @param {ReturnType<typeof address>} at @returns {Promise<Page> | undefined} */
@@ -64,6 +70,7 @@ function make({ name, rest, query }) {
   /** @type {Record<string, () => Promise<Page>>} */
   const pages = {
     overview,
+    jobs: () => first ? job(first, second, third) : jobs(query),
     pools: () => pool(first || "-", query),
     workers: () => worker(first, second, query),
     returns: () => ret(first, second, third),
@@ -167,7 +174,7 @@ function banner() {
   const why = ended ? null : old();
   const { servedBy } = state.header;
   const word = !why ? "Live" : why.why === "leader" ? "No leader" : "Reconnecting";
-  const about = ` replica ${servedBy}${state.write === false ? ", read only" : ""}`;
+  const about = ` replica ${servedBy}${state.write === false && unstoppable() ? ", read only" : ""}`;
   refill(person, ended ? "" : state.account ? `Sign out ${state.account}` : "Sign in");
   refill(status, ended ? "" : [h("span", { class: why ? "old" : "live" }), word, h("span", { class: "dim" }, about)]);
   const place = /** @type {HTMLElement} */ (document.getElementById("banner"));

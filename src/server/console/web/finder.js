@@ -1,32 +1,36 @@
-// One field for everything that has a name: workers, the jobs on them, the jobs that wait, pools.
+// One field for everything that has a name: jobs, workers, hosts, pools.
 import { open } from "./actions.js";
-import { list, Refused } from "./api.js";
 import { h } from "./dom.js";
 import { address, hostOf, isOnHost, ofHost, poolId, shortName } from "./format.js";
+import { ended, everywhere, pageOf, standing, waiting } from "./jobs.js";
 import { glyph, kind, STATES } from "./states.js";
 import { state } from "./store.js";
 
 /** So many are shown: who sees more types more. */
 const SHOWN = 12;
 /** What is looked at of workers. */
-const FIELDS = "name,state,labels,agent,executionEndpoint,lease.jobId";
+const FIELDS = "name,state,labels,agent,executionEndpoint,lease.jobId,lease.epoch";
+/** Of so many ended jobs a part of the name is enough. */
+const ENDED = 1000;
 
 /** @typedef {{href: string, what: import("./types.d.ts").State, name: string, about: string}} Hit */
 
 /**
  * What has this text in its name.
  * @param {string} text @param {import("./types.d.ts").Worker[]} workers @param {import("./types.d.ts").Waiter[]} waiters
+ * @param {import("./types.d.ts").Job[]} over jobs that have ended
  */
-export function search(text, workers, waiters) {
+export function search(text, workers, waiters, over = []) {
   /** @type {Hit[]} */
   const hits = [];
   const add = (/** @type {Hit} */ hit) => hits.length < SHOWN && hits.push(hit);
   for (const { name } of state.pools.values()) {
     if (poolId(name).includes(text)) add({ href: address(name), what: "AVAILABLE", name: poolId(name), about: "pool" });
   }
-  for (const { jobId, pool, place } of waiters) {
+  for (const waiter of waiters) {
+    const { jobId, pool, place } = waiter;
     const about = `waits in ${poolId(pool)}, place ${place}`;
-    if (jobId.toLowerCase().includes(text)) add({ href: address(pool), what: "READY", name: jobId, about });
+    if (jobId.toLowerCase().includes(text)) add({ href: pageOf(waiting(waiter)), what: "READY", name: jobId, about });
   }
   const hosts = new Map(workers.map((worker) => [worker.agent ?? "", worker]));
   for (const [agent, worker] of hosts) {
@@ -37,32 +41,22 @@ export function search(text, workers, waiters) {
   for (const worker of workers) {
     const [href, name] = [address(worker.name), shortName(worker.name)];
     const job = worker.lease?.jobId ?? "";
-    if (job.toLowerCase().includes(text)) add({ href, what: "BUSY", name: job, about: `on ${name}` });
+    const page = pageOf({ worker: worker.name, epoch: worker.lease?.epoch ?? "" });
+    if (job.toLowerCase().includes(text)) add({ href: page, what: "BUSY", name: job, about: `on ${name}` });
     else if (name.includes(text)) add({ href, what: kind(worker), name, about: STATES[kind(worker)].word });
   }
-  return hits;
-}
-
-/**
- * All items of a list; an account that has only some pools asks for each of them.
- * @param {string} method @param {string} of the field of the request that names a pool
- * @param {object} request @param {string} field
- */
-async function everywhere(method, of, request, field) {
-  try {
-    return await list(method, request, field);
-  } catch (problem) {
-    if (!(problem instanceof Refused && problem.code === "permission_denied")) throw problem;
-    const lists = [...state.pools.keys()].map((pool) => list(method, { ...request, [of]: pool }, field));
-    return (await Promise.all(lists)).flat();
+  for (const job of over.filter(({ jobId }) => jobId.toLowerCase().includes(text))) {
+    const about = `${standing(job).slice(1).join("")} on ${shortName(job.worker)}`;
+    add({ href: pageOf(job), what: "RETIRED", name: job.jobId, about });
   }
+  return hits;
 }
 
 /** Opens the field. */
 export function find() {
   const results = h("ul", { id: "found", role: "listbox", "aria-label": "Found" });
   let [hits, at] = [/** @type {Hit[]} */ ([]), 0];
-  let [workers, waiters, known] = [[], [], false];
+  let [workers, waiters, over, known] = [[], [], [], false];
   const input = h("input", {
     type: "text",
     role: "combobox",
@@ -84,7 +78,7 @@ export function find() {
   };
   const show = () => {
     const text = input.value.trim().toLowerCase();
-    hits = text ? search(text, workers, waiters) : [];
+    hits = text ? search(text, workers, waiters, over) : [];
     at = 0;
     draw();
   };
@@ -109,8 +103,8 @@ export function find() {
   });
   draw();
   const all = everywhere("WorkerService/ListWorkers", "parent", { readMask: FIELDS }, "workers");
-  Promise.all([all, everywhere("PoolService/ListWaiters", "pool", {}, "waiters")]).then((found) => {
-    [workers, waiters] = /** @type {any} */ (found);
+  Promise.all([all, everywhere("PoolService/ListWaiters", "pool", {}, "waiters"), ended({}, ENDED)]).then((found) => {
+    [workers, waiters, over] = /** @type {any} */ (found);
   }, () => {}).finally(() => {
     known = true;
     show();

@@ -8,6 +8,7 @@ const STORED = "remuda-letters";
 const KEYS = [
   ["/", "Find a worker, job, host or pool"],
   ["f", "Filter this page"],
+  ["g j", "Jobs"],
   ["g o", "Overview"],
   ["g w", "Workers"],
   ["g e", "Events"],
@@ -18,7 +19,7 @@ const KEYS = [
   ["?", "These keys"],
 ];
 /** @type {Record<string, string>} */
-const PAGES = { "g o": "#/", "g w": "#/pools/-", "g e": "#/events", "g c": "#/cluster" };
+const PAGES = { "g j": "#/jobs", "g o": "#/", "g w": "#/pools/-", "g e": "#/events", "g c": "#/cluster" };
 
 let letters = true;
 try {

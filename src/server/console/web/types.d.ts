@@ -317,3 +317,38 @@ export type Chosen = { reason: string; [field: string]: string };
 
 /** What an element can contain. */
 export type Child = Node | string | number | boolean | null | undefined | Child[];
+
+/** A job. One that waits has `waiter`, no worker, and the waiter's number as its epoch. */
+export interface Job {
+  jobId: string;
+  worker: string;
+  epoch: string;
+  state: string;
+  waiter?: Waiter;
+  host?: string;
+  holder?: string;
+  jobLabels?: Record<string, string>;
+  beganAt?: string;
+  endedAt?: string;
+  took?: string;
+  exitCode?: number;
+  stoppedBy?: string;
+  stopReason?: string;
+  returnName?: string;
+  executionEndpoint?: string;
+}
+
+export interface Visit {
+  actor: string;
+  enters?: boolean;
+  beganAt?: string;
+}
+
+export interface JobCommand {
+  id?: string;
+  command?: string[];
+  stdoutBytes?: string;
+  stderrBytes?: string;
+  readable?: boolean;
+  results?: string[];
+}

@@ -4,6 +4,7 @@ import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
 import { h, refill } from "../dom.js";
 import { address, minute, number, plural, poolId, since, workerId } from "../format.js";
+import { pageOf, waiting } from "../jobs.js";
 import { quote } from "../orders.js";
 import { counted } from "../states.js";
 import { again, state } from "../store.js";
@@ -53,7 +54,7 @@ function waits(waiter, all, told) {
     h(
       "div",
       {},
-      h("p", { class: "ends" }, h("b", {}, jobId), since(queuedAt)),
+      h("p", { class: "ends" }, h("a", { href: pageOf(waiting(waiter)) }, h("b", {}, jobId)), since(queuedAt)),
       h("p", { class: "ends dim" }, h("span", {}, all ? `${poolId(pool)}, ` : "", wants), about),
       says ? h("p", { class: `why${stuck ? "" : " dim"}` }, why, " ", away(waiter)) : null,
     ),

@@ -27,6 +27,7 @@ import { want } from "../live.js";
 import { around, ORDERS } from "../orders.js";
 import { glyph, kind, ORDER, stateOf, STATES } from "../states.js";
 import { locked, soon, state } from "../store.js";
+import { pageOf } from "../jobs.js";
 import { whyWorker } from "../why.js";
 
 /**
@@ -223,7 +224,13 @@ function verdict(one, returns) {
       h("span", { class: "dim" }, " for "),
       since(one.since),
     ),
-    h("p", {}, why.text),
+    h(
+      "p",
+      {},
+      why.text,
+      " ",
+      one.lease ? h("a", { href: pageOf({ worker: one.name, epoch: one.lease.epoch }) }, "See the job") : null,
+    ),
     evidence ? h("pre", { class: "evidence" }, h("code", {}, evidence)) : null,
     why.todo ? h("p", { class: "todo" }, why.todo) : null,
     buttons([one], () => around([one]), why.verb),

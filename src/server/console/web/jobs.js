@@ -1,0 +1,142 @@
+// Jobs that wait, run and have ended, in one form; where their pages are; and the dialog that stops one.
+import { copyable, open } from "./actions.js";
+import { call, list, Refused, STALE } from "./api.js";
+import { h, refill, say } from "./dom.js";
+import { hostOf, poolId, workerId } from "./format.js";
+import { quote } from "./orders.js";
+import { glyph } from "./states.js";
+import { locked, old, state } from "./store.js";
+
+/**
+ * @typedef {import("./types.d.ts").Job} Job
+ * @typedef {import("./types.d.ts").Waiter} Waiter
+ * @typedef {import("./types.d.ts").Worker} Worker
+ */
+
+/** What is looked at of the workers that have a job. */
+const FIELDS = "name,labels,agent,executionEndpoint,lease.jobId,lease.epoch,lease.grantedAt,lease.holder";
+/** Each state with the shape of a worker's that is like it. @type {Record<string, [string, import("./types.d.ts").State]>} */
+const STATES = {
+  STATE_WAITING: ["waiting", "READY"],
+  STATE_RUNNING: ["running", "BUSY"],
+  STATE_SUCCEEDED: ["succeeded", "AVAILABLE"],
+  STATE_FAILED: ["failed", "LOST"],
+  STATE_STOPPED: ["stopped", "RETIRED"],
+  STATE_LOST: ["lost", "MAINTENANCE"],
+  STATE_EXPIRED: ["expired", "MAINTENANCE"],
+};
+
+/** @param {Job} job */
+export const isLive = (job) => ["STATE_WAITING", "STATE_RUNNING"].includes(job.state);
+/** How it stands, with its shape. @param {Job} job */
+export function standing({ state, exitCode }) {
+  const [word, like] = STATES[state] ?? ["unknown", "RETIRED"];
+  return [glyph(like), word, state === "STATE_FAILED" && exitCode !== undefined ? ` (${exitCode})` : ""];
+}
+/** The name that means no other job, as a shell takes it. @param {Job} job */
+export const exactName = ({ jobId, epoch }) => `${jobId.startsWith("-") ? "-- " : ""}${quote(`${jobId}@${epoch}`)}`;
+/** The address of its page. @param {Pick<Job, "worker" | "epoch" | "waiter">} job */
+export const pageOf = ({ worker, epoch, waiter }) =>
+  `#/jobs/${poolId(waiter?.pool ?? worker)}/${waiter ? "-" : workerId(worker)}/${epoch}`;
+
+/** @param {Waiter} waiter @returns {Job} */
+export function waiting(waiter) {
+  const { jobId, holder, queuedAt } = waiter;
+  return { jobId, holder, waiter, worker: "", epoch: waiter.waiter, state: "STATE_WAITING", beganAt: queuedAt };
+}
+
+/** @param {Worker} worker @returns {Job[]} */
+export function running(worker) {
+  if (!worker.lease) return [];
+  const { jobId, epoch, holder, grantedAt: beganAt } = worker.lease;
+  return [{ jobId, epoch, holder, beganAt, worker: worker.name, host: hostOf(worker), state: "STATE_RUNNING" }];
+}
+
+/**
+ * All items of a list; an account that has only some pools asks for each of them.
+ * @param {string} method @param {string} of the field of the request that names a pool
+ * @param {object} request @param {string} field
+ */
+export async function everywhere(method, of, request, field) {
+  try {
+    return await list(method, request, field);
+  } catch (problem) {
+    if (!(problem instanceof Refused && problem.code === "permission_denied")) throw problem;
+    const lists = [...state.pools.keys()].map((pool) => list(method, { ...request, [of]: pool }, field));
+    return (await Promise.all(lists)).flat();
+  }
+}
+
+/** Those that wait in the order of their queues, then those that run, the newest first. @returns {Promise<Job[]>} */
+export async function live() {
+  const waiters = await everywhere("PoolService/ListWaiters", "pool", {}, "waiters");
+  const asked = { readMask: FIELDS, states: ["STATE_BUSY"] };
+  const busy = (await everywhere("WorkerService/ListWorkers", "parent", asked, "workers")).flatMap(running);
+  return [...waiters.map(waiting), ...busy.sort((a, b) => (BigInt(a.epoch) < BigInt(b.epoch) ? 1 : -1))];
+}
+
+/** The last so many that have ended and fit. @param {object} request @param {number} most @returns {Promise<Job[]>} */
+export async function ended(request, most) {
+  /** @type {Job[]} */
+  const jobs = [];
+  let pageToken = "";
+  do {
+    const page = { ...request, ...STALE, pageSize: most - jobs.length, pageToken };
+    // Behind an address of several replicas a further page may be refused.
+    const answer = await call("JobService/ListEndedJobs", page).catch((problem) => {
+      if (!pageToken) throw problem;
+      return {};
+    });
+    jobs.push(...answer.jobs ?? []);
+    pageToken = answer.nextPageToken ?? "";
+  } while (pageToken && jobs.length < most);
+  return jobs;
+}
+
+/** Why no job can be stopped here, or nothing. Whose jobs an account may stop is for the cluster to say. */
+export const unstoppable = () => (state.account && !old() ? "" : locked());
+
+/** Asks whether to stop a job. The order names its lease, so that it never meets the next one. @param {Job} job */
+export function stop(job) {
+  const refusal = h("div", { class: "refusal", role: "alert" });
+  const line = copyable(`remuda stop ${exactName(job)}`);
+  const oninput = () =>
+    line.set(`remuda stop ${reason.value ? `--reason=${quote(reason.value)} ` : ""}${exactName(job)}`);
+  const reason = h("input", { type: "text", maxlength: "256", autocomplete: "off", oninput });
+  const go = h("button", { type: "submit", class: "primary harsh" }, "Stop");
+  const onsubmit = async (/** @type {Event} */ event) => {
+    event.preventDefault();
+    go.disabled = true;
+    const which = job.waiter ? { waiter: job.epoch } : { worker: job.worker, epoch: job.epoch };
+    try {
+      await call("JobService/StopJob", { ...which, actor: "console", reason: reason.value.trim() });
+      dialog.close();
+      say("Stop: done");
+    } catch (problem) {
+      go.disabled = false;
+      const isKnown = problem instanceof Refused && problem.code && problem.facts.outcome !== "unknown";
+      refill(
+        refusal,
+        h("b", {}, isKnown ? "Refused." : "It may have been stopped."),
+        h("p", {}, `${problem}`.replace(/^Error: /, "")),
+      );
+    }
+  };
+  const effects = job.waiter ? ["It gives up its place in the queue, and its caller is told."] : [
+    "Its processes get TERM, and KILL after the pool's grace. Its files are lost; its output stays.",
+    "The worker is cleaned and offered again.",
+  ];
+  const cancel = h("button", { type: "button", class: "plain", onclick: () => dialog.close() }, "Cancel");
+  const form = h(
+    "form",
+    { method: "dialog", onsubmit },
+    h("h2", { id: "asks" }, `Stop ${job.jobId}`),
+    h("h3", {}, "What happens"),
+    h("ul", { class: "effects" }, effects.map((text) => h("li", {}, text))),
+    h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "others are shown it"), reason),
+    line.element,
+    refusal,
+    h("div", { class: "buttons" }, cancel, go),
+  );
+  const dialog = open({ "aria-labelledby": "asks" }, form);
+}

@@ -1,0 +1,93 @@
+// A job's output as text: colours stay, a carriage return begins its line anew, and other control characters are left out.
+import { h } from "./dom.js";
+
+/** So many characters are shown of a command, its last ones. */
+export const SHOWN = 1 << 20;
+/** A line without an end is drawn again with each piece; a longer one counts as whole. */
+const LINE = 1 << 16;
+/** A sequence for a terminal, with the numbers and the letter of one that begins with `ESC [`; or a single control character. */
+const CONTROL =
+  // deno-lint-ignore no-control-regex
+  /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?|[^\P{Cc}\t\n]/gu;
+
+/** @typedef {{colour: number | null, bold: boolean}} Pen */
+
+/** The pen after `ESC [ numbers m`. Colours beyond the first sixteen are the usual one. @param {Pen} pen @param {string} numbers */
+function changed({ colour, bold }, numbers) {
+  const rest = numbers.split(";").map((number) => Number(number));
+  for (let n = rest.shift(); n !== undefined; n = rest.shift()) {
+    if (n === 0 || n === 22) bold = false;
+    if (n === 0 || n === 39) colour = null;
+    else if (n === 1) bold = true;
+    else if ((n >= 30 && n <= 37) || (n >= 90 && n <= 97)) colour = n % 10;
+    else if (n === 38 || n === 48) {
+      const [kind, index = 0] = rest.splice(0, rest[0] === 5 ? 2 : 4);
+      if (n === 38) colour = kind === 5 && index < 16 ? index % 8 : null;
+    }
+  }
+  return { colour, bold };
+}
+
+/** Lines as an element, and the pen after them. @param {string} text @param {Pen} pen @returns {[HTMLElement, Pen]} */
+function drawn(text, pen) {
+  const element = h("span");
+  const last = (/** @type {string} */ line) => line.split("\r").findLast(Boolean) ?? "";
+  const lines = text.includes("\r") ? text.split("\n").map(last).join("\n") : text;
+  let [at, part] = [0, ""];
+  const put = () => {
+    const look = [pen.colour === null ? "" : `ink${pen.colour}`, pen.bold ? "strong" : ""].join(" ").trim();
+    if (part) element.append(h("span", { class: look || null }, part));
+    part = "";
+  };
+  for (const { 0: all, 1: numbers = "", 2: letter, index } of lines.matchAll(CONTROL)) {
+    part += lines.slice(at, index);
+    at = index + all.length;
+    if (letter !== "m") continue;
+    put();
+    pen = changed(pen, numbers);
+  }
+  part += lines.slice(at);
+  put();
+  return [element, pen];
+}
+
+/** The output of one command. It stays at its end while the reader is there. */
+export function output() {
+  const [whole, open] = [h("span"), h("span")];
+  const element = h("pre", { class: "output", tabindex: "0", role: "region", "aria-label": "Output" }, whole, open);
+  const stream = () => ({
+    decoder: new TextDecoder(),
+    rest: "",
+    pen: /** @type {Pen} */ ({ colour: null, bold: false }),
+  });
+  const streams = { stdout: stream(), stderr: stream() };
+  /** Characters of each child of `whole`. @type {number[]} */
+  const sizes = [];
+  return {
+    element,
+    /** @param {"stdout" | "stderr"} name @param {Uint8Array} bytes */
+    add(name, bytes) {
+      const atEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 40;
+      const own = streams[name];
+      const text = own.rest + own.decoder.decode(bytes, { stream: true });
+      const end = text.lastIndexOf("\n") + 1;
+      const cut = text.length - end > LINE ? text.length : end;
+      own.rest = text.slice(cut);
+      if (cut) {
+        const [lines, pen] = drawn(text.slice(0, cut), own.pen);
+        own.pen = pen;
+        whole.append(lines);
+        sizes.push(cut);
+      }
+      for (
+        let all = sizes.reduce((sum, size) => sum + size, 0);
+        all - (sizes[0] ?? 0) > SHOWN;
+        all -= sizes.shift() ?? 0
+      ) {
+        whole.firstChild?.remove();
+      }
+      open.replaceChildren(...Object.values(streams).map(({ rest, pen }) => drawn(rest, pen)[0]));
+      if (atEnd) element.scrollTop = element.scrollHeight;
+    },
+  };
+}

@@ -1,0 +1,119 @@
+"""What people want to know of jobs, click by click; and output that is not what it looks like."""
+
+import pytest
+
+OUTPUT = "document.querySelector('.output')?.textContent"
+SIDEWAYS = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+# Markup, colours, a title for a terminal, a progress bar, a letter that is cut in two, and a very long line.
+ODD = r"""
+printf '<img src=x onerror=alert(1)><b>bold</b>\n\033[1;31mred\033[0m\033]0;title\007 plain\n10%%\r50%%\rdone\n\n\303'
+until [ -e go ]; do sleep 0.05; done
+printf '\244\n'; head -c 300000 /dev/zero | tr '\0' x; echo; echo the end >&2; exit 2
+"""
+
+
+@pytest.fixture
+def secure(new_cluster):
+    cluster = new_cluster("--secure", "--replicas", "1")
+    for name, team in (("ci-bot", "web"), ("alice", "web"), ("bob", "data")):
+        cluster.run("account", "create", name, "--role", "client", "--team", team, "--out", cluster.folder / name)
+    return cluster
+
+
+@pytest.fixture
+def signed_in(browser, secure):
+    """Opens the console as the holder of an account."""
+    browser.call("Security.setIgnoreCertificateErrors", ignore=True)
+    tabs = []
+
+    def sign_in(name):
+        tabs.append(tab := browser.tab(secure.console))
+        tab.go("")
+        if len(tabs) > 1:
+            tab.click("footer button", "Sign out")
+        tab.click("input[name=token]")
+        tab.type((secure.folder / name).read_text().strip())
+        tab.click("main button", "Sign in")
+        tab.shows(f"Sign out accounts/{name}")
+        return tab
+
+    yield sign_in
+    for tab in tabs:
+        tab.close()
+    browser.call("Security.setIgnoreCertificateErrors", ignore=False)
+
+
+def detach(cluster, account, job, script):
+    cluster.run("--token-file", cluster.folder / account, "run", "-d", "--job", job, "--", "sh", "-c", script)
+
+
+def test_why_did_my_build_fail(secure, signed_in):
+    detach(secure, "ci-bot", "build-17", ODD)
+    console = signed_in("alice")
+    console.shows("1 job runs")
+    console.click("main a", "build-17")
+    console.until(f"{OUTPUT}?.includes('done')")
+    secure.run("exec", "build-17", "--", "touch", "go")
+    console.shows("build-17 failed with status 2")
+    text = console.until(f"{OUTPUT}.includes('the end') && {OUTPUT}.includes('x\\n') && {OUTPUT}")
+    assert text.startswith("<img src=x onerror=alert(1)><b>bold</b>\nred plain\ndone\n\n")
+    assert "ä\n" + "x" * 1000 in text
+    assert console.run("document.querySelector('.output :not(span)')") is None
+    assert console.run("document.querySelector('.output .ink1.strong').textContent") == "red"
+    console.shows("accounts/alice (console) read the output")
+    for width in (1440, 375):
+        console.looks(width, 900, dark=False)
+        assert console.run(SIDEWAYS) <= 0
+
+    other = signed_in("bob")
+    other.click("button", "Find a worker, job, host or pool")
+    other.type("build-1")
+    other.click("dialog a", "build-17")
+    other.shows("Not shown: the job is of team web")
+    assert "printf" not in other.text()
+
+
+def test_what_i_started_yesterday_is_stopped(secure, signed_in):
+    detach(secure, "alice", "soak-9xk2", "sleep 600")
+    detach(secure, "bob", "of-bob", "sleep 600")
+    console = signed_in("alice")
+    console.shows("of-bob")
+    console.click("main label", "Mine")
+    console.hides("of-bob")
+    console.click("main a", "soak-9xk2")
+    console.click("main button", "Stop…")
+    console.click("dialog button", "Stop")
+    console.shows("soak-9xk2 was stopped")
+    assert "of-bob has run" in secure.run("jobs", "of-bob")
+
+
+def test_what_runs_on_this_host(cluster, console):
+    cluster.agent("vm-9-a", host="vm-9")
+    cluster.until("default/vm-9-a", "AVAILABLE")
+    jobs = [
+        cluster.job("not-there", "sleep", "600", selector="host!=vm-9"),
+        cluster.job("later", "true", selector="x=y"),
+    ]
+    jobs.append(cluster.job("is-there", "sleep", "600", selector="host=vm-9"))
+    console.go("#/")
+    console.click("nav a", "Jobs")
+    for job in ("not-there", "is-there", "later"):
+        console.shows(job)
+    console.click("main input[type=search]")
+    console.type("vm-9")
+    console.hides("not-there")
+    console.click("main a", "is-there")
+    console.shows("remuda logs is-there@")
+    for job in jobs:
+        job.terminate()
+        job.wait(60)
+
+
+def test_the_page_of_a_job_that_waits_goes_on_with_its_worker(cluster, console):
+    job = cluster.job("patient", "true", selector="card=v80")
+    console.go("#/jobs")
+    console.click("main a", "patient")
+    console.shows("No worker of this pool has card=v80.")
+    cluster.agent("card-2", card="v80")
+    console.shows("patient succeeded")
+    assert job.wait(30) == 0
