@@ -6,6 +6,7 @@
 //!   watch-N, endings ──────────┼──> promises    one judge each, shared with the simulation
 //!                              ├──> receipts    what made each worker count as clean
 //!   details.jsonl ─────────────┼──> details     how long leases last, how workers are shown
+//!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
 //!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the members
 //!   successions, cluster-K/ ───┼──> clusters    one after the other, and by `lineage` for what each keeps of them
@@ -19,6 +20,7 @@
 mod clusters;
 mod coverage;
 mod details;
+pub(crate) mod jobs;
 mod lineage;
 mod members;
 mod promises;
@@ -127,6 +129,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         placed = witness::placed(&trial) as u64;
         findings.extend(store.work()?.map(|work| resource::judge(&work, &logs.events)));
         findings.push(receipts::judge(&logs.accepted, &logs.events));
+        findings.extend(store.jobs()?.map(|listed| jobs::judge(&listed, &logs.events, &ops)));
         findings.extend(session::judge(&ops));
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
         findings.extend(promises::judge(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));

@@ -268,6 +268,10 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
         Err(error) => record_stuck(&recorder, error)?,
     }
     let workers = cluster.all_workers().await?;
+    // A cluster that began with an earlier release has not noted all.
+    if options.earlier.is_none() {
+        store.write("jobs.json", &cluster.ended_jobs().await?)?;
+    }
     let revision = cluster.revision().await?;
     let wiped: Vec<u64> = cluster.replicas.iter().filter(|replica| replica.lost).map(|replica| replica.id).collect();
     for replica in (1..=options.replicas).filter(|replica| !wiped.contains(replica)) {

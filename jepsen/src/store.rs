@@ -24,6 +24,7 @@ use remuda_tests::guarantees::history::{Condition, Cut, Ending, Watch, WatchItem
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::checker::jobs::ListedJob;
 use crate::client::Work;
 use crate::cluster::Sample;
 use crate::details::Detail;
@@ -141,6 +142,11 @@ impl Store {
     /// How it ended; `None` where the run died before.
     pub(crate) fn endings(&self) -> Result<Option<Endings>> {
         if self.file("endings.json").is_file() { self.read("endings.json").map(Some) } else { Ok(None) }
+    }
+
+    /// The ended jobs as they were listed at the end, and at which revision; `None` where they were not.
+    pub(crate) fn jobs(&self) -> Result<Option<(u64, Vec<ListedJob>)>> {
+        if self.file("jobs.json").is_file() { self.read("jobs.json").map(Some) } else { Ok(None) }
     }
 
     /// The replicas' logs, those that are there; of the last cluster, where there were several.

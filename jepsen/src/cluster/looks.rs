@@ -9,6 +9,8 @@ use anyhow::{Context as _, Result};
 use remuda_wire::v1;
 
 use super::{Cluster, POOL, is_ours, limits, shape};
+use crate::checker::jobs::ListedJob;
+use crate::dump::bare;
 
 impl Cluster {
     /// The workers of the agents as they are, whatever they are.
@@ -20,6 +22,19 @@ impl Cluster {
     pub(crate) async fn all_workers(&self) -> Result<Vec<v1::Worker>> {
         let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
         Ok(self.client.list(request).await?.workers)
+    }
+
+    /// All jobs that have ended, and the revision at which that is so.
+    pub(crate) async fn ended_jobs(&self) -> Result<(u64, Vec<ListedJob>)> {
+        let answer = self.client.list(v1::ListEndedJobsRequest { page_size: 1000, ..Default::default() }).await?;
+        let listed = |job: v1::Job| ListedJob {
+            state: format!("{:?}", job.state()),
+            worker: bare(&job.worker),
+            return_id: job.return_name.rsplit('/').next().and_then(|id| id.parse().ok()).unwrap_or(0),
+            epoch: job.epoch,
+            job: job.job_id,
+        };
+        Ok((answer.header.map_or(0, |header| header.revision), answer.jobs.into_iter().map(listed).collect()))
     }
 
     /// How many seconds ahead of the time each worker entered its state, as the leader's wall clock had it.

@@ -7,7 +7,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// What each judge holds to be true.
-const PROMISES: [(&str, &str); 22] = [
+const PROMISES: [(&str, &str); 23] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -24,6 +24,7 @@ const PROMISES: [(&str, &str); 22] = [
     ("witness", "Every answer is true at the revision that it names."),
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
     ("details", "Leases last as long as was said, and workers are as they were shown."),
+    ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
     ("members", "Who lost its memory has another id, and votes once it has caught up."),

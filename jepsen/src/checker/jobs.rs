@@ -1,0 +1,127 @@
+//! The list of ended jobs at the end of a run, against the log and against what clients were told.
+//!
+//! ```text
+//!   a lease ends in the log          its job is listed once, as its cause says; nothing else is listed
+//!   a holder's return is answered    the job is listed with that return, and as failed if the holder said so
+//! ```
+//!
+//! A grant that is cancelled before anybody has it ends as a return does, and is no job.
+//!
+//! Never here: whether the log itself is right.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, Op};
+use serde::{Deserialize, Serialize};
+
+use crate::verdict::Finding;
+
+/// The cluster knows so many returns at least: beyond that it may have forgotten a job.
+const KEPT: usize = 100_000;
+
+/// A job as the cluster has listed it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListedJob {
+    pub(crate) job: String,
+    pub(crate) worker: String,
+    pub(crate) epoch: u64,
+    /// Such as `Succeeded`.
+    pub(crate) state: String,
+    pub(crate) return_id: u64,
+}
+
+/// Judges the list. `revision`: the one that it shows.
+pub(super) fn judge((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
+    let by_epoch: BTreeMap<u64, &ListedJob> = listed.iter().map(|job| (job.epoch, job)).collect();
+    let mut wrong = Vec::new();
+    if by_epoch.len() != listed.len() || !listed.is_sorted_by(|newer, older| newer.return_id > older.return_id) {
+        wrong.push("the list has a job twice, or not the last one first".to_owned());
+    }
+    let is_whole = events.iter().filter(|event| event.kind == "ReturnEnded").count() <= KEPT;
+    let ends = |event: &&Event| event.from == Some(Condition::Busy) && event.to == Some(Condition::Cleaning);
+    let mut ended = BTreeSet::new();
+    for event in events.iter().filter(ends).filter(|event| event.revision <= *revision) {
+        ended.insert(event.epoch);
+        let states: &[&str] = match event.cause.as_str() {
+            "Returned" => &["Succeeded", "Failed", "Lost"],
+            "LeaseExpired" => &["Expired", "Lost"],
+            _ => &["Stopped"],
+        };
+        let is_right = by_epoch.get(&event.epoch).map_or(!is_whole || event.cause == "Returned", |job| {
+            (&job.job, &job.worker, job.return_id) == (&event.job, &event.worker, event.run)
+                && states.contains(&&*job.state)
+        });
+        if !is_right {
+            let (Event { job, revision, cause, .. }, listed) = (event, by_epoch.get(&event.epoch));
+            wrong.push(format!("{job} ended at {revision} by {cause}, and is listed as {listed:?}"));
+        }
+    }
+    let last = events.last().map_or(0, |event| event.revision);
+    let unknown = listed.iter().filter(|job| last >= *revision && !ended.contains(&job.epoch));
+    wrong.extend(unknown.map(|job| format!("{job:?} is listed, and no such lease has ended")));
+    for op in ops {
+        let Call::Return { job, epoch, declared, .. } = &op.call else { continue };
+        let Answer::Ok { effect: Effect::Returned { return_id }, .. } = &op.answer else { continue };
+        let is_right =
+            |listed: &&ListedJob| listed.return_id == *return_id && !(*declared && listed.state == "Succeeded");
+        if !by_epoch.get(epoch).map_or(!is_whole, is_right) {
+            wrong.push(format!("{job} was returned as {return_id}, and is listed as {:?}", by_epoch.get(epoch)));
+        }
+    }
+    let missing = if listed.is_empty() { vec!["no job is listed".to_owned()] } else { Vec::new() };
+    Finding::new("jobs", listed.len() as u64, wrong, missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verdict::Validity;
+
+    #[test]
+    fn a_job_that_is_missing_made_up_or_told_wrongly_is_rejected() {
+        let job = |epoch: u64, state: &str| ListedJob {
+            job: format!("j{epoch}"),
+            worker: "p/w".into(),
+            epoch,
+            state: state.into(),
+            return_id: epoch + 1,
+        };
+        let end = |epoch: u64, cause: &str| Event {
+            revision: epoch,
+            worker: "p/w".into(),
+            from: Some(Condition::Busy),
+            to: Some(Condition::Cleaning),
+            cause: cause.into(),
+            job: format!("j{epoch}"),
+            epoch,
+            run: epoch + 1,
+            ..Event::default()
+        };
+        let returned = Op {
+            id: 1,
+            process: "1".into(),
+            invoked_at: 1,
+            returned_at: Some(2),
+            request_id: None,
+            attempt: 1,
+            not_after: None,
+            served_by: 1,
+            call: Call::Return { worker: "p/w".into(), job: "j2".into(), epoch: 2, declared: true },
+            answer: Answer::Ok { revision: 2, effect: Effect::Returned { return_id: 3 } },
+        };
+        let (events, ops) = ([end(2, "Returned"), end(4, "LeaseExpired")], [returned]);
+        let judged = |listed: &[ListedJob]| judge(&(4, listed.to_vec()), &events, &ops).validity;
+        let (second, first) = (job(4, "Expired"), job(2, "Failed"));
+        assert_eq!(judged(&[second.clone(), first.clone()]), Validity::Valid);
+        for lie in [
+            vec![second.clone()],
+            vec![first.clone()],
+            vec![first.clone(), second.clone()],
+            vec![job(4, "Succeeded"), first.clone()],
+            vec![second.clone(), job(2, "Succeeded")],
+            vec![job(6, "Lost"), second, first],
+        ] {
+            assert_eq!(judged(&lie), Validity::Invalid, "{lie:?}");
+        }
+    }
+}
