@@ -2,7 +2,7 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
+.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects jobs roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
 
 ## The main job: three replicas, four workers, a leader killed in the middle of a return.
 demo: deps
@@ -100,6 +100,11 @@ speed:
 projects: deps
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/projects "$(TARGET)/release"
+
+## What a million ended jobs cost replicas, and how long `remuda jobs` takes then, from a release build. As root.
+jobs: deps
+	cargo build --release --bin remuda --bin remuda-supervisor
+	cluster/bench/jobs "$(TARGET)/release"
 
 ## Docker, Podman, PostgreSQL, sudo and gdb in fresh roots; then what these cost beside `podman run --rm`, from a release build. As root.
 roots:

@@ -4,6 +4,9 @@
 //! clients share a frame, a worker comes back some frames after it was granted, and rows are taken each second. Encoding is the
 //! leader's work; every replica does the rest.
 //!
+//! `cargo bench -p remuda-registry --bench cycles -- day` plays a day with a million jobs, and says every four hours how many ended
+//! jobs are kept and how much memory the process has.
+//!
 //! The digest at the end is that of the state: builds that did the same work print the same.
 
 #[allow(dead_code, reason = "these receipts are not spoilt")]
@@ -14,14 +17,15 @@ use std::time::Duration;
 
 use remuda_registry::command::{AcquireWorker, Bootstrap, JobPresence, OpenSession, WorkerPresence};
 use remuda_registry::lease::JobOutcome;
-use remuda_registry::limits::FRAME_COMMANDS_MAX;
+use remuda_registry::limits::{FEATURE_LEVEL, FRAME_COMMANDS_MAX};
 use remuda_registry::outcome::Grant;
 use remuda_registry::plan::{CleaningPlan, Evidence};
 use remuda_registry::pool::PoolSpec;
+use remuda_registry::row::Table;
 use remuda_registry::selector::{Labels, Selector};
 use remuda_registry::worker::StateKind;
 use remuda_registry::{
-    Changes, ClientId, ClusterId, Command, EncodedRequests, Frame, Identity, LogTime, Millis, Outcome, PoolId,
+    Changes, ClientId, ClusterId, Command, EncodedRequests, Frame, Identity, LogTime, Millis, Outcome, PoolId, Refusal,
     ReplicaId, Request, RequestId, RequestMark, Revision, SecretHash, State, Token, WorkerId, apply, due,
 };
 use rustix::time::{ClockId, clock_gettime};
@@ -38,6 +42,8 @@ const CLIENTS: u64 = 8;
 const UNANSWERED: u64 = 24;
 /// Time between two frames.
 const FRAME_MS: u64 = 8;
+/// The same in a day with a million jobs.
+const DAY_FRAME_MS: u64 = 86_400_000 * FRAME_CYCLES as u64 / 1_000_000;
 /// Log time moves in ticks of so much.
 const TICK_MS: u64 = 100;
 /// Rows are taken after so many frames: each second.
@@ -56,6 +62,8 @@ type Spent = [Duration; WORK.len()];
 struct Cluster {
     state: State,
     revision: u64,
+    /// Time between two frames.
+    frame_ms: u64,
     /// Marked requests so far.
     requests: u64,
     held: VecDeque<Grant>,
@@ -68,10 +76,13 @@ struct Cluster {
 }
 
 fn main() {
+    if std::env::args().any(|word| word == "day") {
+        return day();
+    }
     // Cargo adds words of its own.
     let cycles = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(CYCLES);
     let frames = cycles.div_ceil(FRAME_CYCLES * PARTS);
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::new(FRAME_MS);
     (0..frames).for_each(|_| cluster.cycles());
     let parts: Vec<Spent> = (0..PARTS).map(|_| cluster.part(frames)).collect();
     let micros = |of: &dyn Fn(&Spent) -> Duration| {
@@ -85,17 +96,32 @@ fn main() {
     println!("all {:.2} us per cycle, digest {}", micros(&|spent| spent.iter().sum()), cluster.state.digest());
 }
 
+fn day() {
+    let (mut cluster, mut kept) = (Cluster::new(DAY_FRAME_MS), 0);
+    for hours in (4..=24).step_by(4) {
+        while cluster.now() < LogTime(0) + Millis::hours(hours) {
+            cluster.cycles();
+            kept += cluster.new_ended_jobs();
+        }
+        let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
+        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("this is Linux").trim();
+        println!("{hours} h: {} jobs, {kept} ended ones kept, {memory} of memory", cluster.requests / 2);
+    }
+}
+
 impl Cluster {
     /// All workers are clean and free.
-    fn new() -> Self {
+    fn new(frame_ms: u64) -> Self {
         let (held, returned) = (VecDeque::new(), VecDeque::new());
         let (spare, spent, clock) = (Changes::default(), Spent::default(), clock_time());
-        let mut cluster = Self { state: State::new(), revision: 0, requests: 0, held, returned, spare, spent, clock };
+        let mut cluster =
+            Self { state: State::new(), revision: 0, frame_ms, requests: 0, held, returned, spare, spent, clock };
         let bootstrap = Bootstrap { cluster: ClusterId::from("bench"), unix_ms: 1, voters: [ReplicaId(1)].into() };
         let mut spec = PoolSpec::default();
         spec.lease.ttl = Millis::hours(1);
         let create = Command::CreatePool { pool: pool(), spec: Box::new(spec), actor: "bench".into() };
-        cluster.entry(vec![Request::unmarked(Command::Bootstrap(bootstrap)), Request::unmarked(create)]);
+        let level = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
+        cluster.entry([Command::Bootstrap(bootstrap), level, create].map(Request::unmarked).into());
         let workers: Vec<_> = (0..WORKERS).map(|number| WorkerId::new(pool(), format!("sim-{number:04}"))).collect();
         for (number, workers) in workers.chunks(1_000).enumerate() {
             cluster.entry(vec![Request::unmarked(Command::OpenSession(Box::new(opening(number, workers))))]);
@@ -135,6 +161,15 @@ impl Cluster {
         self.entry(requests);
     }
 
+    /// Rows of ended jobs that were written since rows were taken last, less those that were deleted.
+    fn new_ended_jobs(&mut self) -> i64 {
+        let rows = self.state.take_changes().into_rows();
+        rows.iter()
+            .filter(|(key, _)| key[0] == Table::Job as u8)
+            .map(|(_, row)| if row.is_some() { 1 } else { -1 })
+            .sum()
+    }
+
     /// A request as the client library marks it.
     fn marked(&mut self, command: Command) -> Request {
         let (client, seq) = (self.requests % CLIENTS, self.requests / CLIENTS + 1);
@@ -158,7 +193,7 @@ impl Cluster {
     }
 
     fn now(&self) -> LogTime {
-        LogTime(self.revision * FRAME_MS / TICK_MS * TICK_MS)
+        LogTime(self.revision * self.frame_ms / TICK_MS * TICK_MS)
     }
 
     /// Has a frame encoded, as the leader does it, and applied, as all replicas do it.
@@ -168,7 +203,7 @@ impl Cluster {
         for request in &requests {
             encoded.push(request);
         }
-        let (now, wall_ms) = (self.now(), 1_700_000_000_000 + self.revision * FRAME_MS);
+        let (now, wall_ms) = (self.now(), 1_700_000_000_000 + self.revision * self.frame_ms);
         let bytes = Frame::join(1, now, wall_ms, false, &[encoded]);
         times.push(processor_time());
         let frame = Frame::decode(&bytes).expect("it was encoded here");
@@ -176,8 +211,9 @@ impl Cluster {
         self.revision += 1;
         let applied = apply(&mut self.state, Revision(self.revision), 1, &frame);
         times.push(processor_time());
-        let taken =
-            self.revision.is_multiple_of(ROWS_FRAMES).then(|| self.state.swap_changes(std::mem::take(&mut self.spare)));
+        // In a day's play each frame is a second, and its rows are counted.
+        let is_time = self.frame_ms == FRAME_MS && self.revision.is_multiple_of(ROWS_FRAMES);
+        let taken = is_time.then(|| self.state.swap_changes(std::mem::take(&mut self.spare)));
         let rows = taken.as_ref().map(Changes::rows);
         times.push(processor_time());
         drop((frame, applied.events, rows));
@@ -188,8 +224,9 @@ impl Cluster {
         for (spent, step) in self.spent.iter_mut().zip(times.windows(2)) {
             *spent += (step[1] - step[0]).saturating_sub(self.clock);
         }
-        for result in applied.results {
-            match result.expect("nothing is refused") {
+        // Of several trims in a frame the first may use up the rows that an entry deletes.
+        for result in applied.results.into_iter().filter(|result| !matches!(result, Err(Refusal::NothingOwed))) {
+            match result.expect("nothing else is refused") {
                 Outcome::Granted(grant) => self.held.push_back(grant),
                 Outcome::ReturnBegun { worker, return_id } => self.returned.push_back((worker, return_id)),
                 Outcome::CleaningCompleted { to, .. } => assert_eq!(to, StateKind::Ready, "all went well"),
