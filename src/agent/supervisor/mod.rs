@@ -131,7 +131,7 @@ pub struct JobSpec {
     pub root: Option<RootSpec>,
     /// SHA-256 of the lease's secret.
     pub secret_sha256: Vec<u8>,
-    /// For a visitor's command: what its processes have in [`VISIT_MARK`].
+    /// For a visitor's command: what its processes have in the variable `REMUDA_VISIT`.
     pub visit: Option<String>,
 }
 
