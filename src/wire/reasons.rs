@@ -195,8 +195,8 @@ reasons! {
         "As many commands as a lease may have were started under this one."
         "Run several commands as one, for example with `sh -c`, or return the worker and acquire another one."
     AGENT_TOO_OLD Unimplemented Absent 0
-        "The worker's agent runs an earlier release, which takes no project, or runs only one command under each lease."
-        "Upgrade the agent. Until then `remuda run` works without a folder and without --fetch."
+        "The worker's agent runs an earlier release, which takes no project, keeps no output, or runs only one command under each lease."
+        "Upgrade the agent. Until then `remuda run` works without a folder and without --fetch, and only its caller gets the output."
     TOKEN_NEEDED Unauthenticated Absent 0
         "The cluster requires accounts, and the call had no access token; or it was about a lease whose secret it did not have."
         "Pass the token of an account: `--token-file FILE`, or REMUDA_TOKEN_FILE. An admin makes one with `remuda account create`."
