@@ -244,7 +244,11 @@ pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>
         match record::read::<Claim>(&path) {
             Ok(Some(claim)) if claim.instance == instance => {}
             Ok(Some(claim)) if claim.holds(first) => found.push(claim.span(first).range()),
-            Ok(_) => fs::remove_file(&path)?,
+            // Whoever removes an agent removes its claim without the lock.
+            Ok(_) => match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            },
             // One that cannot be read counts as held.
             Err(_) => found.push(IdRange::from(first).range()),
         }
@@ -329,6 +333,17 @@ mod tests {
         assert_eq!(place.claim("three", Some(first), &[]).unwrap().spare(), first);
         // The one that comes back under that name takes another.
         assert_ne!(place.claim("one", None, &[]).unwrap().spare(), first);
+    }
+
+    #[test]
+    fn a_claim_that_is_removed_meanwhile_keeps_no_agent_from_its_range() {
+        let place = Place::new();
+        std::thread::scope(|scope| {
+            for agent in ["one", "two", "three", "four"] {
+                let place = &place;
+                scope.spawn(move || (0..150).for_each(|_| place.claim(agent, None, &[]).unwrap().disclaim()));
+            }
+        });
     }
 
     #[test]
