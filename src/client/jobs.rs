@@ -1,7 +1,8 @@
-//! Looking into a job: visits, and its commands and output while it runs and afterwards.
+//! Describing a job, and looking into one: visits, and its commands and output while it runs and afterwards.
 //!
 //! Never here: starting commands, see `execution.rs`.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use remuda_wire::agent::v1::output_service_client::OutputServiceClient;
@@ -23,6 +24,18 @@ const WAIT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0
 const CALL: Duration = Duration::from_secs(10);
 
 impl Client {
+    /// Gives the job of a lease another name, unless `name` is empty, and more labels. The key serves as before. With the label
+    /// `job-result` set to `failed` or `cancelled` the job is listed so after its return.
+    ///
+    /// # Errors
+    /// `LEASE_ENDED`, `STALE_LEASE`, `UPGRADE_UNFINISHED`, or that no replica answered.
+    pub async fn describe_job(&self, key: &LeaseKey, name: &str, labels: HashMap<String, String>) -> Result<(), Error> {
+        let (worker, secret, job_id) = (key.worker.to_string(), key.secret.bytes().to_vec(), name.to_owned());
+        self.ask(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
+            .await
+            .map(drop)
+    }
+
     /// Has the cluster let this client's account into a job: to read, or with `enter` also to run commands. For an hour the key
     /// serves [`Logs`] and [`Client::execution_with_id`] as that of the lease would. `actor` says who asks, for people.
     ///

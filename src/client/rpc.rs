@@ -161,6 +161,7 @@ calls! {
     v1::job_service_client::JobServiceClient<Channel> {
         GetJobRequest => get_job, GetJobResponse;
         ListEndedJobsRequest => list_ended_jobs, ListEndedJobsResponse;
+        DescribeJobRequest => describe_job, DescribeJobResponse;
         StopJobRequest => stop_job, StopJobResponse;
         VisitJobRequest => visit_job, VisitJobResponse;
         CheckVisitRequest => check_visit, CheckVisitResponse;

@@ -294,6 +294,19 @@ pub enum Command {
         /// Who, and for what.
         visitor: Box<Visitor>,
     },
+    /// The holder gives its job another id and more labels. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    DescribeJob {
+        /// The worker held.
+        worker: WorkerId,
+        /// Its epoch.
+        epoch: Token,
+        /// SHA-256 of the secret presented.
+        secret: SecretHash,
+        /// The job's id from now on; `None` keeps it.
+        job: Option<JobId>,
+        /// Labels to add or replace.
+        labels: Box<Labels>,
+    },
 }
 
 impl Command {
@@ -303,7 +316,7 @@ impl Command {
             Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
-            Self::StopJob { .. } | Self::VisitJob { .. } => limits::JOBS_LEVEL,
+            Self::StopJob { .. } | Self::VisitJob { .. } | Self::DescribeJob { .. } => limits::JOBS_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

@@ -372,6 +372,15 @@ pub enum Note {
         /// To run commands; else only to read.
         enters: bool,
     },
+    /// The holder gave its job another id or other labels.
+    JobDescribed {
+        /// The job's lease.
+        epoch: Token,
+        /// The job's id from now on.
+        job: JobId,
+        /// All its labels.
+        labels: Arc<crate::selector::Labels>,
+    },
 }
 
 /// The end of a return.

@@ -17,6 +17,12 @@ use crate::worker::Cause;
 /// The label of a worker that names its host.
 pub const HOST_LABEL: &str = "host";
 
+/// The label that keeps the id of a job's acquire, once its holder has given it another.
+pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
+
+/// The label by which a holder tells how its job has ended, where the return tells only of the worker.
+pub const RESULT_LABEL: &str = "job-result";
+
 /// The status of a command whose reader has gone: 128 + SIGPIPE.
 const UNREAD: u8 = 141;
 
@@ -72,6 +78,11 @@ pub enum JobEnd {
 impl JobEnd {
     /// Of a lease that nobody has stopped. `is_served`: the worker's agent has a session.
     pub(crate) fn of(lease: &Lease, cause: Cause, told: (Option<JobOutcome>, Option<u8>), is_served: bool) -> Self {
+        match lease.job_labels.get(RESULT_LABEL).filter(|_| cause == Cause::Returned).map(|result| &**result) {
+            Some("failed") => return Self::Failed,
+            Some("cancelled") => return Self::Stopped { actor: lease.holder.clone(), reason: "cancelled".into() },
+            _ => {}
+        }
         match (cause, told) {
             (Cause::Returned, (Some(JobOutcome::Success), Some(0 | UNREAD))) => Self::Succeeded,
             (Cause::Returned, (Some(JobOutcome::DoNotReuse), Some(0))) => Self::Succeeded,
@@ -125,6 +136,12 @@ impl Visit {
 }
 
 impl State {
+    /// The id by which the holder of a lease and its agent know the job: that of the acquire.
+    pub fn acquired_as(&self, lease: &Lease) -> JobId {
+        let first = lease.job_labels.get(ACQUIRED_AS_LABEL).filter(|_| self.feature_level() >= limits::JOBS_LEVEL);
+        first.map_or_else(|| lease.job.clone(), |first| JobId(first.clone()))
+    }
+
     /// The visits that a worker remembers, the oldest first.
     pub fn visits(&self, worker: &WorkerId) -> &[Visit] {
         self.visits.get(worker).map_or(&[], Vec::as_slice)

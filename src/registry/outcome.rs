@@ -172,6 +172,13 @@ pub enum Outcome {
         /// The job's lease.
         epoch: Token,
     },
+    /// The job has the id and the labels.
+    JobDescribed {
+        /// The worker.
+        worker: WorkerId,
+        /// The job's lease.
+        epoch: Token,
+    },
 }
 
 /// A lease as it was given.
@@ -329,6 +336,7 @@ impl fmt::Display for Outcome {
             Self::AccountMade { account } => write!(f, "account made {account}"),
             Self::AccountRemoved { account } => write!(f, "account removed {account}"),
             Self::JobVisited { worker, epoch } => write!(f, "job visited {worker} epoch={epoch}"),
+            Self::JobDescribed { worker, epoch } => write!(f, "job described {worker} epoch={epoch}"),
         }
     }
 }

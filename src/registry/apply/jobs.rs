@@ -1,19 +1,22 @@
-//! Jobs: noted when they end, stopped, visited.
+//! Jobs: noted when they end, described, stopped, visited.
 //!
 //! Never here: whether the caller may; the server decides that.
 
 use std::sync::Arc;
 
 use crate::event::Note;
-use crate::id::{JobId, WorkerId};
-use crate::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
+use crate::id::{JobId, SecretHash, Token, WorkerId};
+use crate::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
 use crate::limits;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::worker::{AuditInfo, Cause};
+use crate::selector::Labels;
+use crate::violation::Violations;
+use crate::warm::TEAM_LABEL;
+use crate::worker::{AuditInfo, Cause, WorkerState};
 
 use super::entry::{Entry, judge_operator};
-use super::leases::LeaseEnding;
+use super::leases::{LeaseEnding, superseded};
 
 impl Entry<'_> {
     /// The row of the job whose lease is about to end. None for a grant that was cancelled before anybody had it.
@@ -41,6 +44,42 @@ impl Entry<'_> {
             ended_wall_ms: self.moment.wall_ms,
             took: self.moment.since(lease.granted),
         })
+    }
+
+    pub(super) fn describe_job(
+        &mut self,
+        (id, epoch): (&WorkerId, Token),
+        secret: &SecretHash,
+        job: Option<&JobId>,
+        more: &Labels,
+    ) -> Result<Outcome, Refusal> {
+        self.judge_level(limits::JOBS_LEVEL)?;
+        let id = &self.state.shared_name(id);
+        let worker = self.worker(id)?;
+        let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
+        let lease = lease.ok_or_else(|| superseded(worker, epoch, secret))?;
+        // Rights, caches and the return go by these.
+        let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
+        let mut labels = Labels::clone(&lease.job_labels);
+        labels.extend(more.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
+        let job = job.unwrap_or(&lease.job).clone();
+        if job != lease.job {
+            labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());
+        }
+        let mut violations = Violations::default();
+        violations.name("job", job.as_str(), limits::ID_BYTES_MAX);
+        violations.at_most("job_labels", labels.len(), limits::LABELS_MAX + 2);
+        violations.refuse()?;
+        if job != lease.job || labels != *lease.job_labels {
+            let labels = Arc::new(labels);
+            self.state.change_worker(id, |worker| {
+                if let WorkerState::Busy(lease) = &mut worker.state {
+                    (lease.job, lease.job_labels) = (job.clone(), labels.clone());
+                }
+            });
+            self.note_worker(id, Note::JobDescribed { epoch, job, labels });
+        }
+        Ok(Outcome::JobDescribed { worker: id.clone(), epoch })
     }
 
     pub(super) fn stop_job(&mut self, job: &LiveJob, actor: &Arc<str>, reason: &Arc<str>) -> Result<Outcome, Refusal> {

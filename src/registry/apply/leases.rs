@@ -9,7 +9,7 @@
 
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
-use crate::lease::{JobOutcome, Renewal};
+use crate::lease::{JobOutcome, Lease, Renewal};
 use crate::limits;
 use crate::mutant::Mutant;
 use crate::outcome::{GrantedRenewal, Outcome};
@@ -88,7 +88,8 @@ impl Entry<'_> {
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         let lease = worker.lease();
-        let held = lease.is_some_and(|lease| lease.epoch == epoch && lease.job == *job && lease.secret == *secret);
+        let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
+        let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
         let held = held || (lease.is_some() && self.state.acts(Mutant::ReturnAnyEpoch));
         if !held {
             return Err(superseded(worker, epoch, secret));
@@ -120,6 +121,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("only a lease is ended");
         let (epoch, job, secret) = (lease.epoch, lease.job.clone(), lease.secret);
+        let acquired_as = self.state.acquired_as(lease);
         let (labels, request) = (lease.job_labels.clone(), lease.request.as_ref());
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
         self.release_request(unclaimed.as_ref());
@@ -137,7 +139,7 @@ impl Entry<'_> {
         let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.note_job_outcome(id, &job, &labels, outcome);
-        let ended = EndedLease { epoch, job, secret, cause, return_id };
+        let ended = EndedLease { epoch, job: acquired_as, secret, cause, return_id };
         let last = &mut self.state.edit_worker(id).last_lease;
         match last {
             Some(before) => **before = ended,

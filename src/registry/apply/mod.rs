@@ -167,6 +167,9 @@ impl Entry<'_> {
             Command::RemoveAccount { account } => self.remove_account(account),
             Command::StopJob { job, actor, reason } => self.stop_job(job, actor, reason),
             Command::VisitJob { worker, job, visitor } => self.visit_job(worker, job, visitor),
+            Command::DescribeJob { worker, epoch, secret, job, labels } => {
+                self.describe_job((worker, *epoch), secret, job.as_ref(), labels)
+            }
         }
     }
 }

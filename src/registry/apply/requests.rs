@@ -284,7 +284,8 @@ fn keeps_outcome(command: &Command) -> bool {
         | Command::CreateTeamAccount { .. }
         | Command::RemoveAccount { .. }
         | Command::StopJob { .. }
-        | Command::VisitJob { .. } => false,
+        | Command::VisitJob { .. }
+        | Command::DescribeJob { .. } => false,
     }
 }
 
@@ -327,7 +328,8 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
         | Outcome::FeatureLevelRaised { .. }
         | Outcome::AccountMade { .. }
         | Outcome::AccountRemoved { .. }
-        | Outcome::JobVisited { .. } => return None,
+        | Outcome::JobVisited { .. }
+        | Outcome::JobDescribed { .. } => return None,
     })
 }
 

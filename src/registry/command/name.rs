@@ -44,6 +44,7 @@ impl Command {
             Self::RemoveAccount { .. } => "RemoveAccount",
             Self::StopJob { .. } => "StopJob",
             Self::VisitJob { .. } => "VisitJob",
+            Self::DescribeJob { .. } => "DescribeJob",
         }
     }
 }

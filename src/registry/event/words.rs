@@ -97,6 +97,7 @@ impl Note {
             Self::Flapping { .. } => "WorkerFlapping",
             Self::Suspected { .. } => "WorkerSuspected",
             Self::JobVisited { .. } => "JobVisited",
+            Self::JobDescribed { .. } => "JobDescribed",
         }
     }
 }
@@ -197,6 +198,7 @@ impl fmt::Display for Note {
             Self::Fenced { jobs } => write!(f, " jobs={}", jobs.join(",")),
             Self::Flapping { outages } => write!(f, " outages={}", outages.join(",")),
             Self::Suspected { epoch, by } => write!(f, " epoch={epoch} by={by}"),
+            Self::JobDescribed { epoch, job, .. } => write!(f, " epoch={epoch} job={job}"),
             Self::JobVisited { epoch, job, actor, enters } => {
                 write!(f, " epoch={epoch} job={job} by={actor} to={}", if *enters { "enter" } else { "read" })
             }

@@ -352,7 +352,9 @@ impl Caller {
                 let pool = pool_of(state, request);
                 self.judge(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
-            Command::BeginReturn { worker, epoch, secret, .. } => self.holds(state, now, (worker, *epoch), secret),
+            Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
+                self.holds(state, now, (worker, *epoch), secret)
+            }
             Command::OpenSession(open) => self.speaks_for(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
                 Some(agent) => self.speaks_for(state, now, agent),

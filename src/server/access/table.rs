@@ -90,7 +90,7 @@ pub(super) fn rule(method: &str) -> Option<Rule> {
         | "WorkerService/GetWorkerHistory"
         | "WorkerService/ListWorkers" => Rule::Role(Viewer),
         "LeaseService/GetLease" => Rule::ViewerOrAgent,
-        "LeaseService/RenewLeases" | "LeaseService/ReturnWorker" => Rule::Holder,
+        "LeaseService/RenewLeases" | "LeaseService/ReturnWorker" | "JobService/DescribeJob" => Rule::Holder,
         "LeaseService/AcquireWorker"
         | "LeaseService/CancelAcquire"
         | "LeaseService/GetRequestOutcome"

@@ -1,4 +1,4 @@
-//! JobService: jobs that have ended, stopping a job, and visits.
+//! JobService: jobs that have ended, describing and stopping a job, and visits.
 //!
 //! A job's team never changes, so whose it is can be judged before anything is proposed.
 //!
@@ -16,7 +16,7 @@ use remuda_registry::job::{EndedJob, JobEnd, LiveJob, Visitor};
 use remuda_registry::row::{self, Table};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::{Command, JobId, Request, Revision, Token, WorkerId};
-use remuda_wire::convert::job::{ended_out, lease_in, running_out, stop_in, visit_out};
+use remuda_wire::convert::job::{describe_in, ended_out, lease_in, running_out, stop_in, visit_out};
 use remuda_wire::convert::{Violations, limits};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
@@ -57,6 +57,9 @@ impl v1::job_service_server::JobService for JobService {
         v1::ListEndedJobsResponse,
         |service, request, deadline| list(&service.replica, request, deadline)
     );
+    call!(JobService, describe_job, v1::DescribeJobRequest, v1::DescribeJobResponse, |service, request, deadline| {
+        describe(&service.replica, request, deadline)
+    });
     call!(JobService, stop_job, v1::StopJobRequest, v1::StopJobResponse, |service, request, deadline| stop(
         &service.replica,
         request,
@@ -152,6 +155,17 @@ async fn list(
     let (jobs, last) = page.collect(Table::Job, None, size, CHUNK, message).await?;
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
+}
+
+async fn describe(
+    replica: &Replica,
+    request: v1::DescribeJobRequest,
+    deadline: Instant,
+) -> Result<v1::DescribeJobResponse, Failure> {
+    let command = describe_in(&request)?;
+    replica.check_level(&command)?;
+    let done = replica.propose(Request::unmarked(command), deadline).await?;
+    Ok(v1::DescribeJobResponse { header: Some(replica.header(done.revision, false)) })
 }
 
 async fn stop(

@@ -174,6 +174,10 @@ fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
             ordered(actor, if *enters { "to run commands" } else { "to read" });
             (made.epoch, made.job_id) = (epoch.0, job.to_string());
         }
+        Note::JobDescribed { epoch, job, labels } => {
+            (made.epoch, made.job_id) = (epoch.0, job.to_string());
+            made.detail = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+        }
         Note::Fenced { jobs } => made.detail = format!("failed in a row: {}", jobs.join(" ")),
         Note::LabelsChanged { .. } | Note::LabelsKept | Note::RetiredAcknowledged => {
             made.detail = worker.name.to_string();

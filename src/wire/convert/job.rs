@@ -13,6 +13,25 @@ pub fn lease_in(found: &mut Violations, worker: &str, epoch: u64) -> Option<(Wor
     Some((found.take("worker", name::worker(worker))?, Token(epoch)))
 }
 
+/// The command of DescribeJob.
+///
+/// # Errors
+/// All violations.
+pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::Command, Violations> {
+    let mut found = Violations::default();
+    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    let secret = found.secret("secret", &request.secret);
+    let job = (!request.job_id.is_empty()).then(|| super::lease::job_in(&mut found, "job_id", &request.job_id));
+    let labels = Box::new(found.labels("job_labels", &request.job_labels));
+    found.finish(lease.map(|(worker, epoch)| remuda_registry::Command::DescribeJob {
+        worker,
+        epoch,
+        secret,
+        job,
+        labels,
+    }))
+}
+
 /// The job that is to be stopped, and the command for it.
 ///
 /// # Errors

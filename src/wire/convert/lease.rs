@@ -55,7 +55,7 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     found.finish(made)
 }
 
-fn job_in(found: &mut Violations, field: &str, job: &str) -> JobId {
+pub(super) fn job_in(found: &mut Violations, field: &str, job: &str) -> JobId {
     found.require(job.len() <= JOB_BYTES_MAX, field, "must have at most 128 bytes");
     JobId(found.needed_text(field, job, JOB_BYTES_MAX))
 }

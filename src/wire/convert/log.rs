@@ -143,6 +143,12 @@ fn asked_out(command: &Command) -> v1::LogCommand {
             };
             v1::LogCommand { actor: actor.to_string(), reason: reason.to_string(), ..job }
         }
+        Command::DescribeJob { worker, epoch, secret, job, .. } => v1::LogCommand {
+            job_id: job.as_ref().map(ToString::to_string).unwrap_or_default(),
+            epoch: epoch.0,
+            secret_sha256: secret.0.to_vec(),
+            ..of_worker(worker)
+        },
         Command::VisitJob { worker, job, visitor } => v1::LogCommand {
             job_id: job.to_string(),
             epoch: visitor.epoch.0,
@@ -354,6 +360,7 @@ fn done_out(outcome: &Outcome) -> v1::LogResult {
         Outcome::AccountMade { .. } => done("ACCOUNT_MADE"),
         Outcome::AccountRemoved { .. } => done("ACCOUNT_REMOVED"),
         Outcome::JobVisited { worker, epoch } => about("JOB_VISITED", worker, *epoch),
+        Outcome::JobDescribed { worker, epoch } => about("JOB_DESCRIBED", worker, *epoch),
     }
 }
 

@@ -53,6 +53,13 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
             .any("failed", "a filter")
             .pages(&own.next_page_token, &other.next_page_token)
             .read(),
+        method("remuda.v1.JobService/DescribeJob", proof.clone())
+            .bad("worker", not_workers())
+            .bad("epoch", [0.into()])
+            .bad("secret", secrets())
+            .bad("job_id", [long(129), "a\nb".into()])
+            .bad("job_labels", [json!({"a b": "c"}), json!({"a": "b c"})])
+            .refused("STALE_LEASE", &[("secret", bytes(b"guessed")), ("job_id", "other".into())]),
         of_job("StopJob")
             .refused("JOB_NOT_FOUND", &[("worker", ended.worker.as_str().into()), ("epoch", ended.epoch.into())])
             .refused("JOB_NOT_FOUND", &[("worker", "".into()), ("epoch", 0.into()), ("waiter", 7.into())])

@@ -69,6 +69,42 @@ fn every_end_is_noted_from_its_feature_level_on_and_for_a_day() {
 }
 
 #[test]
+fn a_described_job_has_its_name_and_result_and_its_worker_is_not_blamed() {
+    let mut group = group(limits::JOBS_LEVEL);
+    for (result, end) in [("failed", "Failed"), ("cancelled", "Stopped"), ("succeeded", "Succeeded")] {
+        let (id, epoch) = group.acquire("runner");
+        let secret = group.state.worker(&id).and_then(|worker| worker.lease()).expect("it is held").secret;
+        let describe = |secret, job: &str| {
+            let labels = [("job-result", result), ("team", "other"), ("job-key", "other"), ("acquired-as", "other")];
+            let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
+            Command::DescribeJob { worker: id.clone(), epoch, secret, job: Some(job.into()), labels }
+        };
+        assert!(matches!(group.run(describe(SecretHash([9; 32]), "build")), Err(Refusal::StaleLease { .. })));
+        group.ok(describe(secret, "first"));
+        group.ok(describe(secret, "build (1)"));
+        group.reload();
+        let (worker, outcome) = (id.clone(), JobOutcome::Success);
+        let give_back = |job: &str| Command::BeginReturn {
+            worker: worker.clone(),
+            job: job.into(),
+            epoch,
+            secret,
+            outcome,
+            exit_code: None,
+        };
+        assert!(group.run(give_back("first")).is_err());
+        group.ok(give_back(if result == "failed" { "runner" } else { "build (1)" }));
+        assert!(matches!(group.run(describe(secret, "late")), Err(Refusal::LeaseEnded { .. })));
+        group.report("w");
+        let job = &ended(&group)[0];
+        let labels: Vec<_> = job.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        assert_eq!(labels, ["acquired-as=runner".to_owned(), format!("job-result={result}")]);
+        assert!(job.job.as_str() == "build (1)" && format!("{:?}", job.end).starts_with(end), "{job:?}");
+        assert!(group.state.worker(&id).expect("it stays").failures().failed_jobs.causes().is_empty());
+    }
+}
+
+#[test]
 fn failed_jobs_go_last_and_leave_room_for_the_others() {
     let mut group = group(limits::JOBS_LEVEL);
     group.checked = false;

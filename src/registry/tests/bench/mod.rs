@@ -302,6 +302,7 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
         Command::Bootstrap(..)
         | Command::StopJob { .. }
         | Command::VisitJob { .. }
+        | Command::DescribeJob { .. }
         | Command::CreatePool { .. }
         | Command::UpdatePool { .. }
         | Command::DeletePool { .. }

@@ -62,6 +62,7 @@ kinds! {
     RecheckWorker >= 50,
     StopJob >= 50,
     VisitJob >= 50,
+    DescribeJob >= 50,
 }
 
 kinds! {
