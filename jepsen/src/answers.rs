@@ -80,7 +80,8 @@ fn faults(row: &Row) -> Vec<String> {
     let mut faults: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
     faults.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
-        let function = format!("fn {name}(");
+        let function =
+            format!("{} {name}(", if test.extension().is_some_and(|end| end == "py") { "def" } else { "fn" });
         test.join(name).is_file() || std::fs::read_to_string(test).is_ok_and(|text| text.contains(&function))
     };
     let in_a_run = |name: &str| {

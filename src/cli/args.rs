@@ -14,6 +14,7 @@ mod holders;
 mod jobs;
 mod operators;
 mod parse;
+mod runners;
 mod unset;
 
 use std::path::PathBuf;
@@ -40,6 +41,10 @@ pub(crate) use operators::{
     WorkerCommand, WorkerListArgs, WorkerOperationArgs,
 };
 pub(crate) use parse::parse;
+pub(crate) use runners::{
+    BuildkiteArgs, CiServerArgs, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopWord, RunnersArgs, RunnersCommand,
+    SignalWord, SystemCommand,
+};
 
 /// Where `remuda dev` serves clients by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
@@ -196,6 +201,9 @@ pub(crate) enum Command {
     Stop(StopArgs),
     /// Bring here the files that `remuda run --detach --fetch` has named, once the job has ended
     Fetch(JobArgs),
+    /// Run the jobs of Gitea, GitHub, Buildkite or GitLab, each on a worker of its own
+    #[command(subcommand, after_help = runners::AFTER_RUNNERS)]
+    Runners(Box<RunnersCommand>),
     /// Create, change and inspect pools: groups of workers with common settings
     #[command(subcommand)]
     Pool(PoolCommand),

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::args::{AgentArgs, Command, ServerArgs, SettingsArgs};
+use crate::args::{AgentArgs, Command, RunnersCommand, ServerArgs, SettingsArgs};
 use crate::failure::{self, Failure};
 use crate::signals::{HANG_UP, Signals};
 
@@ -30,7 +30,8 @@ const COMMANDS: &str = "error";
 /// Logs go to stderr: of a daemon from `info` on, of other commands only errors. REMUDA_LOG says otherwise, in the form of
 /// `tracing`'s filters, `info` being the most there is; REMUDA_LOG_FORMAT=json makes them one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
-    let daemon = matches!(command, Command::Server(_) | Command::Agent(_));
+    let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
+    let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
     let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMONS } else { COMMANDS })?;
     let serves = daemon || matches!(command, Command::Dev(_));
     write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| format == "json"))
@@ -114,7 +115,7 @@ fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
     sets.iter().map(split).collect()
 }
 
-fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failure> {
+pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failure> {
     let (mut signals, shutdown) = (Signals::new()?, shutdown.clone());
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {

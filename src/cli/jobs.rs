@@ -3,7 +3,7 @@
 //! Never here: the sentence of a job that waits, see `waiting.rs`.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use remuda_client::Client;
@@ -95,7 +95,14 @@ fn row(found: &Found) -> Vec<String> {
         }
     };
     let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
-    vec![name, state, found.place(), cells::since(since), took, holder, about(found)]
+    let about = [origin(found.labels()).map(str::to_owned), Some(about(found)).filter(|about| !about.is_empty())];
+    let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
+    vec![name, state, found.place(), cells::since(since), took, holder, about]
+}
+
+/// Whose job of a CI system it is: most of them are called `build` or `test`.
+pub(crate) fn origin(labels: &HashMap<String, String>) -> Option<&str> {
+    labels.get("repository").or_else(|| labels.get("pipeline")).map(String::as_str)
 }
 
 /// How a job has ended, as a sentence without its full stop.

@@ -40,7 +40,7 @@ const REMEMBERED: Duration = Duration::from_secs(31 * 24 * 3_600);
 /// What stands in the file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Content {
+pub(crate) struct Content {
     worker: String,
     job: String,
     epoch: u64,
@@ -50,8 +50,34 @@ struct Content {
     execution_endpoint: String,
 }
 
+impl Content {
+    pub(crate) fn of(key: &LeaseKey) -> Self {
+        Self {
+            worker: key.worker.to_string(),
+            job: key.job.to_string(),
+            epoch: key.epoch,
+            secret: key.secret.bytes().iter().map(|b| format!("{b:02x}")).collect(),
+            granted_revision: key.granted_revision,
+            execution_endpoint: key.execution_endpoint.clone(),
+        }
+    }
+
+    pub(crate) fn key(self, path: &Path) -> Result<LeaseKey, Failure> {
+        let bad =
+            || Failure::other(format!("{}: the secret is not 64 hexadecimal digits", files::name(path).display()));
+        Ok(LeaseKey {
+            worker: self.worker.parse()?,
+            job: self.job.parse()?,
+            epoch: self.epoch,
+            secret: secret(&self.secret).ok_or_else(bad)?,
+            granted_revision: self.granted_revision,
+            execution_endpoint: self.execution_endpoint,
+        })
+    }
+}
+
 /// The folder of the leases that have no path of their own.
-fn folder() -> Result<PathBuf, Failure> {
+pub(crate) fn folder() -> Result<PathBuf, Failure> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     // Where HOME is not set, as in a unit, the list of users says where it is.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
@@ -139,15 +165,7 @@ impl Drop for StoredLease {
 }
 
 fn text(key: &LeaseKey) -> Result<String, Failure> {
-    let content = Content {
-        worker: key.worker.to_string(),
-        job: key.job.to_string(),
-        epoch: key.epoch,
-        secret: key.secret.bytes().iter().map(|b| format!("{b:02x}")).collect(),
-        granted_revision: key.granted_revision,
-        execution_endpoint: key.execution_endpoint.clone(),
-    };
-    serde_json::to_string_pretty(&content).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
+    serde_json::to_string_pretty(&Content::of(key)).map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
 /// Reads the lease in `path`, which must be that of `worker`, if one is named.
@@ -233,14 +251,7 @@ fn read(path: &Path) -> Result<LeaseKey, Failure> {
         _ => bad(&e),
     })?;
     let content: Content = serde_json::from_str(&text).map_err(|e| bad(&e))?;
-    Ok(LeaseKey {
-        worker: content.worker.parse()?,
-        job: content.job.parse()?,
-        epoch: content.epoch,
-        secret: secret(&content.secret).ok_or_else(|| bad(&"the secret is not 64 hexadecimal digits"))?,
-        granted_revision: content.granted_revision,
-        execution_endpoint: content.execution_endpoint,
-    })
+    content.key(path)
 }
 
 fn secret(hex: &str) -> Option<Secret> {

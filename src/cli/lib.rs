@@ -43,6 +43,7 @@ mod recover;
 mod returns;
 mod roots;
 mod run;
+mod runners;
 mod scratch;
 mod signals;
 mod spec;
@@ -133,6 +134,7 @@ async fn run(cli: Cli) -> ExitCode {
         Command::Logs(args) => return run::logs(&context, args).await,
         Command::Stop(args) => interruptible(jobs::stop(&context, args)).await,
         Command::Fetch(args) => run::fetch_results(&context, args).await,
+        Command::Runners(command) => runners::runners(&context, *command).await,
         Command::Pool(command) => interruptible(pools::pool(&context, command)).await,
         Command::Worker(command) => interruptible(workers::worker(&context, command)).await,
         Command::Events(args) => interruptible(events::events(&context, args)).await,

@@ -12,7 +12,7 @@ mod git;
 mod key;
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
@@ -25,6 +25,7 @@ use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
 use crate::failure::Failure;
 use crate::whole_file;
+pub(crate) use key::{key, label_value};
 
 /// The name of our own files in the syntax of `.gitignore`.
 const IGNORE_FILE: &str = ".remudaignore";
@@ -41,6 +42,8 @@ pub(crate) struct Project {
     /// Its job key, by which workers keep it.
     pub(crate) key: String,
     has_git: bool,
+    /// Of the outermost folder only these belong to it.
+    entries: Option<Vec<OsString>>,
 }
 
 impl Project {
@@ -54,20 +57,29 @@ impl Project {
         if !folder.is_dir() {
             return Err(wrong(&"is no folder; name that of the project, and the command behind `--`"));
         }
-        let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
-        let is_too_much =
-            |path: &Path| path.parent().is_none() || home.as_ref().is_some_and(|home| home.starts_with(path));
-        if is_too_much(&folder) {
-            return Err(wrong(&"has your home folder in it, and is no project: name a folder below"));
-        }
+        Self::refuse_home(&folder).map_err(|why| wrong(&why))?;
         let tree = git::work_tree(&folder)?;
         // Some keep their whole home in git.
-        let top = tree.clone().filter(|top| !is_too_much(top)).unwrap_or_else(|| folder.clone());
+        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| folder.clone());
         let within = folder.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| wrong(&"a command can begin only in a folder whose name is UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
         let key = remote.as_deref().and_then(key::of_remote).unwrap_or_else(|| key::of_folder(&top, &id_of(&top)));
-        Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some() })
+        Ok(Self { folder: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
+    }
+
+    /// Some files and folders of one folder, whatever git says.
+    pub(crate) fn of_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
+        Self { top, folder: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
+    }
+
+    /// Says why a folder is too much to be sent.
+    pub(crate) fn refuse_home(folder: &Path) -> Result<(), &'static str> {
+        let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
+        match folder.parent().is_none() || home.is_some_and(|home| home.starts_with(folder)) {
+            true => Err("has your home folder in it, and is no project: name a folder below"),
+            false => Ok(()),
+        }
     }
 
     /// Lists the files.
@@ -149,7 +161,8 @@ impl Project {
             if is_wanted && entries.is_empty() && !folder.as_os_str().is_empty() {
                 found.push(folder.as_os_str().as_bytes().to_vec());
             }
-            for entry in entries {
+            let only = self.entries.as_ref().filter(|_| folder.as_os_str().is_empty());
+            for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
                 let (path, is_folder) =
                     (folder.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
                 if is_folder && (rules.bring_any() || goes(rules, &path, true)) {

@@ -43,8 +43,8 @@ use crate::signals::Signals;
 use crate::workers::actor;
 use crate::{leases, names, waiting};
 use copy::{Files, tell};
-pub(crate) use copy::{copy, fetch_results};
-use environment::environment;
+pub(crate) use copy::{copy, fetch_results, send_project};
+pub(crate) use environment::environment;
 pub(crate) use exec::exec;
 pub(crate) use guard::guard;
 use input::Input;
@@ -476,7 +476,7 @@ async fn end_of(patience: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
 }
 
 /// Ends when the job can no longer be ours: the lease is no more, or the job is known to be gone.
-async fn lost(lease: &mut Lease) -> Failure {
+pub(crate) async fn lost(lease: &mut Lease) -> Failure {
     loop {
         let standing = lease.standing();
         if let Some(ended) = standing.ended {
@@ -525,7 +525,7 @@ fn hint(failure: &str) -> Option<&'static str> {
     )
 }
 
-fn status(exit: &ExitStatus) -> u8 {
+pub(crate) fn status(exit: &ExitStatus) -> u8 {
     if exit.failure.starts_with("NOT_FOUND") {
         return NO_COMMAND;
     }

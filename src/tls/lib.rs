@@ -83,7 +83,7 @@ pub fn is_replica_name(name: &str) -> bool {
 
 /// The cryptography of all connections. It is named each time, since rustls has no default where a program links two.
 #[expect(deprecated, reason = "the other provider has post-quantum key exchange, and minutes of C to compile")]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
     Arc::clone(&PROVIDER)

@@ -1,9 +1,9 @@
-//! The metrics of replicas and agents, from the text that their registries write.
+//! The metrics of replicas, agents and runners, from the text that their registries write.
 
 use super::page::{Page, code, prose};
 
 const ABOUT: &str = "\
-Every metric that replicas (`listen.admin`) and agents (`admin`) serve at `/metrics`, in the text form of OpenMetrics. A histogram \
+Every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics`, in the text form of OpenMetrics. A histogram \
 `NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. Add up the replicas' values as the column `over replicas` says: \
 with `sum` each replica reports its own part, with `max` each reports the whole cluster. [Operations](../operations.md) says which \
 to watch.";
@@ -37,6 +37,8 @@ pub(super) fn page() -> String {
     }
     page.section(2, "Agent");
     table(&mut page, read(&remuda_agent::metrics::Metrics::catalogue()).iter());
+    page.section(2, "Runners");
+    table(&mut page, read(&crate::runners::metrics::Metrics::default().text()).iter());
     page.finish()
 }
 

@@ -27,15 +27,26 @@ pub(super) fn of_folder(top: &Path, id: &blake3::Hash) -> String {
     key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
 }
 
-fn key(name: &str, hash: &blake3::Hash) -> String {
+/// Of what has this name, and this hash to tell it from others of the name.
+pub(crate) fn key(name: &str, hash: &blake3::Hash) -> String {
+    let name = plain(name, NAME);
+    format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hash.to_hex()[..8])
+}
+
+/// What the value of a label can have of a text.
+pub(crate) fn label_value(text: &str) -> String {
+    plain(text, 63)
+}
+
+/// The last so many letters, with `.` for `/`, and `-` for others that a label cannot have.
+fn plain(text: &str, most: usize) -> String {
     let plain = |letter: char| match letter {
         '/' => '.',
         _ if letter.is_ascii_alphanumeric() || "-_.".contains(letter) => letter,
         _ => '-',
     };
-    let name: String = name.chars().map(plain).collect();
-    let name = name[name.len().saturating_sub(NAME)..].trim_matches(['-', '_', '.']);
-    format!("{}-{}", if name.is_empty() { "project" } else { name }, &hash.to_hex()[..8])
+    let text: String = text.chars().map(plain).collect();
+    text[text.len().saturating_sub(most)..].trim_matches(['-', '_', '.']).to_owned()
 }
 
 #[cfg(test)]

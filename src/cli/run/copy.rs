@@ -46,6 +46,7 @@ mod words;
 
 use pieces::{Pieces, Taker};
 use places::{Places, Way};
+pub(crate) use project::send_project;
 pub(super) use project::{Files, tell};
 pub(crate) use results::fetch as fetch_results;
 use words::Words;

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::streams;
 
 /// Variables given as `NAME=VALUE`, and as `NAME` for the value that it has here, if it has one.
-pub(super) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub(crate) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
     let mut env = HashMap::new();
     for set in sets {
         let (name, value) = match set.split_once('=') {

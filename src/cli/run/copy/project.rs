@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::pieces::{Pieces, Taker};
 use super::words::Words;
-use super::{Attempt, CALLS, end_of, failure, feed, follow, in_thread};
+use super::{Attempt, CALLS, end_of, failure, feed, follow, in_thread, new_id};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -96,7 +96,7 @@ impl Files {
         let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
         let mut copy = Attempt { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
-            sent = copy.run(async |execution, _| send(execution, source, Arc::clone(&progress)).await) => sent?,
+            sent = copy.run(async |execution, _| send(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
             never = show(lease, &progress) => match never {},
         };
         let (sent, took) = (sent.ok_or_else(|| too_old(lease))?, began.elapsed());
@@ -191,14 +191,27 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     }
 }
 
+/// Sends files as a project for a caller that nobody watches, and that minds signals and the lease's end itself.
+pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
+    let execution = client.execution_with_id(lease.key(), new_id("cp"))?;
+    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| too_old(lease))
+}
+
+/// Learns the path and size of each file that is about to be sent.
+type Planned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
+
 /// None: the agent takes no project.
-async fn send(execution: &Execution, source: Source, progress: Arc<Progress>) -> Result<Option<Sent>, Failure> {
+async fn send(
+    execution: &Execution,
+    source: Source,
+    (progress, planned): (Arc<Progress>, Planned),
+) -> Result<Option<Sent>, Failure> {
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
     let (words, (pieces, read), (answers, answered)) = (Words::default(), mpsc::channel(1), mpsc::channel(CALLS));
     let sending = in_thread(None, &words, move |report| {
-        project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, warn_if_large), report)
+        project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, planned), report)
     });
     let mut received = pin!(follow(execution, &words, async move |data| {
         // A thread that takes nothing more has said all, or fails.

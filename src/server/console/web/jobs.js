@@ -14,7 +14,8 @@ import { locked, old, state } from "./store.js";
  */
 
 /** What is looked at of the workers that have a job. */
-const FIELDS = "name,labels,agent,executionEndpoint,lease.jobId,lease.epoch,lease.grantedAt,lease.holder";
+const FIELDS =
+  "name,labels,agent,executionEndpoint,lease.jobId,lease.epoch,lease.grantedAt,lease.holder,lease.jobLabels";
 /** Each state with the shape of a worker's that is like it. @type {Record<string, [string, import("./types.d.ts").State]>} */
 const STATES = {
   STATE_WAITING: ["waiting", "READY"],
@@ -33,6 +34,8 @@ export function standing({ state, exitCode }) {
   const [word, like] = STATES[state] ?? ["unknown", "RETIRED"];
   return [glyph(like), word, state === "STATE_FAILED" && exitCode !== undefined ? ` (${exitCode})` : ""];
 }
+/** Whose job of a CI system it is: most of them are called `build` or `test`. @param {Job} job */
+export const origin = ({ jobLabels }) => jobLabels?.repository ?? jobLabels?.pipeline;
 /** The name that means no other job, as a shell takes it. @param {Job} job */
 export const exactName = ({ jobId, epoch }) => `${jobId.startsWith("-") ? "-- " : ""}${quote(`${jobId}@${epoch}`)}`;
 /** The address of its page. @param {Pick<Job, "worker" | "epoch" | "waiter">} job */
@@ -41,15 +44,33 @@ export const pageOf = ({ worker, epoch, waiter }) =>
 
 /** @param {Waiter} waiter @returns {Job} */
 export function waiting(waiter) {
-  const { jobId, holder, queuedAt } = waiter;
-  return { jobId, holder, waiter, worker: "", epoch: waiter.waiter, state: "STATE_WAITING", beganAt: queuedAt };
+  const { jobId, holder, jobLabels, queuedAt } = waiter;
+  return {
+    jobId,
+    holder,
+    jobLabels,
+    waiter,
+    worker: "",
+    epoch: waiter.waiter,
+    state: "STATE_WAITING",
+    beganAt: queuedAt,
+  };
 }
 
 /** @param {Worker} worker @returns {Job[]} */
 export function running(worker) {
   if (!worker.lease) return [];
-  const { jobId, epoch, holder, grantedAt: beganAt } = worker.lease;
-  return [{ jobId, epoch, holder, beganAt, worker: worker.name, host: hostOf(worker), state: "STATE_RUNNING" }];
+  const { jobId, epoch, holder, jobLabels, grantedAt: beganAt } = worker.lease;
+  return [{
+    jobId,
+    epoch,
+    holder,
+    jobLabels,
+    beganAt,
+    worker: worker.name,
+    host: hostOf(worker),
+    state: "STATE_RUNNING",
+  }];
 }
 
 /**

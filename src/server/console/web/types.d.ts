@@ -23,6 +23,7 @@ export interface Cordon {
 
 export interface Lease {
   jobId: string;
+  jobLabels?: Record<string, string>;
   holder?: string;
   epoch: string;
   grantedAt?: string;
@@ -107,6 +108,7 @@ export interface Waiter {
   waiter: string;
   place?: number;
   jobId: string;
+  jobLabels?: Record<string, string>;
   selector?: string;
   priority?: number;
   queuedAt: string;

@@ -200,7 +200,8 @@ export async function job(pool, id, epoch) {
     if (!job) {
       // Tokens grow with time: its lease has a higher one than its waiting had.
       const isIt = (/** @type {Job} */ other) =>
-        !other.waiter && other.jobId === now.jobId && other.holder === now.holder &&
+        !other.waiter && [other.jobId, other.jobLabels?.["acquired-as"]].includes(now.jobId) &&
+        other.holder === now.holder &&
         BigInt(other.epoch) > BigInt(epoch);
       const leased = [...await live(), ...await ended({ jobId: now.jobId }, 1)].find(isIt);
       if (leased && head.isConnected) return location.replace(pageOf(leased));

@@ -1,7 +1,7 @@
 // All jobs: those that wait, those that run, and the last that have ended.
 import { h, refill } from "../dom.js";
 import { brief, number, plural, poolId, seconds, shortName, since, span } from "../format.js";
-import { ended, isLive, live, pageOf, standing } from "../jobs.js";
+import { ended, isLive, live, origin, pageOf, standing } from "../jobs.js";
 import { list } from "../list.js";
 import { again, soon, state } from "../store.js";
 import { whyWaits } from "../why.js";
@@ -21,7 +21,7 @@ const KINDS = {
 /** @param {Job} job */
 function row(job) {
   const stopped = job.stoppedBy ? `stopped by ${job.stoppedBy}` : "";
-  const about = [job.holder, job.waiter ? whyWaits(job.waiter) : stopped].filter(Boolean).join(" · ");
+  const about = [origin(job) ?? job.holder, job.waiter ? whyWaits(job.waiter) : stopped].filter(Boolean).join(" · ");
   const place = job.waiter ? poolId(job.waiter.pool) : `${shortName(job.worker)}${job.host ? ` on ${job.host}` : ""}`;
   const took = job.endedAt ? span(seconds(job.took)) : "";
   return [job.jobId, standing(job), since(job.endedAt ?? job.beganAt, brief), took, place, about];
@@ -52,7 +52,8 @@ export async function jobs(query) {
 
   const isMine = (/** @type {Job} */ job) => job.holder?.split(" ")[0] === state.account;
   const fits = (/** @type {Job} */ job) => {
-    const words = [job.jobId, shortName(job.worker), job.host, job.holder].join(" ").toLowerCase();
+    const words = [job.jobId, shortName(job.worker), job.host, job.holder, origin(job), job.jobLabels?.runner].join(" ")
+      .toLowerCase();
     const inPool = !chosen.pool || poolId(job.waiter?.pool ?? job.worker) === chosen.pool;
     return inPool && (!chosen.mine || isMine(job)) && (kindOf()?.(job) ?? true) &&
       words.includes(chosen.text.toLowerCase());

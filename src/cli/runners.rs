@@ -1,0 +1,118 @@
+//! `runners`: the jobs of a CI system on leased workers, one job for each lease.
+//!
+//! ```text
+//!   CI server <──poll── engine ──plan──> a runner for each job that waits:
+//!                                        lease ─> send software ─> register ─> run ─> describe ─> return ─> unregister
+//! ```
+//!
+//! It is a plain client of the cluster. `engine.rs` keeps as many runners as `plan.rs` wants, `runner.rs` is the life of one, and each
+//! CI system is a `Source`. All runners are futures of one task, so what they share needs no locks.
+//!
+//! Invariants
+//! * A token of the CI server reaches a worker only where the system's runner cannot do without it.
+//! * No secret stands in a command line.
+//!
+//! Never here: workflows. The system's own runner reads them.
+
+mod buildkite;
+mod check;
+mod command;
+mod engine;
+mod gitea;
+mod github;
+mod http;
+pub(crate) mod metrics;
+mod plan;
+mod runner;
+mod software;
+mod source;
+mod store;
+
+use std::collections::HashMap;
+
+use remuda_client::{Acquire, Client};
+use remuda_wire::convert::Violations;
+use remuda_wire::{selector, v1};
+use tokio_util::sync::CancellationToken;
+
+use crate::args::{CiServerArgs, Context, IdleArgs, RunnersArgs, RunnersCommand, SystemCommand};
+use crate::failure::Failure;
+use crate::workers::actor;
+use crate::{daemon, names, run};
+use software::Software;
+use source::Source;
+
+/// What was typed, checked.
+struct Settings {
+    args: RunnersArgs,
+    /// What is asked of the cluster for each runner, but for what its job adds.
+    acquire: Acquire,
+    /// `pools/{pool}`.
+    pool: String,
+    env: HashMap<String, String>,
+    software: Software,
+    min_idle: usize,
+    max: Option<usize>,
+}
+
+pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Result<(), Failure> {
+    let (system, only_check) = match command {
+        RunnersCommand::Serve(system) => (system, false),
+        RunnersCommand::Check(system) => (system, true),
+    };
+    let how = (context, only_check);
+    match system {
+        SystemCommand::Gitea(args) => serve(how, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await,
+        SystemCommand::Github(args) => {
+            serve(how, github::Github::new(&args)?, args.runners, args.idle, args.server).await
+        }
+        SystemCommand::Buildkite(args) => {
+            serve(how, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
+        }
+        SystemCommand::Command(args) => {
+            let server = CiServerArgs { max: Some(args.count), insecure: false };
+            serve(how, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
+        }
+    }
+}
+
+async fn serve(
+    (context, only_check): (&Context, bool),
+    source: impl Source,
+    args: RunnersArgs,
+    IdleArgs { min_idle }: IdleArgs,
+    CiServerArgs { max, .. }: CiServerArgs,
+) -> Result<(), Failure> {
+    let software = Software::find(args.software.as_deref(), &source.program())?;
+    let (env, job_labels) = (run::environment(&args.env)?, names::labels(&args.job_label)?);
+    // Here, and not with the first job, which may come at night.
+    let mut found = Violations::default();
+    found.take("--selector", selector::parse(&args.selector));
+    found.labels("--job-label", &job_labels);
+    found.require(max.is_none_or(|max| min_idle <= max), "--min-idle", "must be at most --max");
+    if let Some(wrong) = found.0.first() {
+        return Err(Failure::usage(format!("{}: {}", wrong.field, wrong.description)));
+    }
+    let client = context.client()?.held_by(&actor());
+    let from = names::source_or_default(&client, args.pool.as_deref()).await?;
+    let pool = from.split("/workers/").next().unwrap_or_default().to_owned();
+    let acquire = Acquire {
+        job_labels,
+        selector: args.selector.clone(),
+        priority: args.priority,
+        ..Acquire::new(from, "runner".parse()?)
+    };
+    let settings = Settings { args, acquire, pool, env, software, min_idle, max };
+    let spec = spec_of(&client, &settings.pool).await?;
+    if only_check {
+        return crate::interruptible(check::check(&client, &source, &settings, &spec)).await;
+    }
+    let stop = CancellationToken::new();
+    daemon::stop_at_signals(&stop)?;
+    engine::Engine::new(client, source, settings).await?.run(&stop).await
+}
+
+async fn spec_of(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
+    let pool = client.ask(v1::GetPoolRequest { name: pool.to_owned(), read: None }).await?.pool;
+    Ok(pool.and_then(|pool| pool.spec).unwrap_or_default())
+}

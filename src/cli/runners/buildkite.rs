@@ -1,0 +1,228 @@
+//! Buildkite, as a stack: it lists the jobs of a queue, and an agent acquires one by its id.
+//!
+//! The job is known before its lease, so each pipeline has its caches. A job is reserved only once its worker is there: until then
+//! other agents of the queue may take it, and a cancelled one costs nothing.
+//!
+//! The agent needs the cluster's token, so that reaches the workers.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use reqwest::{Method, RequestBuilder};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::http::{Http, ServerError, Token};
+use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::store::Store;
+use crate::args::BuildkiteArgs;
+use crate::failure::Failure;
+use crate::names;
+
+/// Between two polls.
+const POLL: Duration = Duration::from_secs(2);
+/// Pages of jobs that are read.
+const PAGES_MAX: usize = 20;
+/// Seconds for the agent to acquire its job. A job whose agent did not start is listed again after them.
+const RESERVED: u32 = 60;
+/// Statuses of an agent that did not get its job: it is taken, cancelled or over; it waits for others.
+const NOT_ACQUIRED: [u8; 2] = [27, 28];
+
+const SCRIPT: &str =
+    r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
+
+pub(super) struct Buildkite {
+    http: Http,
+    /// Without a slash at its end.
+    url: String,
+    token: Token,
+    queue: String,
+    /// The queue among them.
+    tags: HashMap<String, String>,
+    /// The key of this stack.
+    stack: String,
+    is_registered: Cell<bool>,
+    next_poll: Cell<Instant>,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    jobs: Option<Vec<Value>>,
+    #[serde(default)]
+    cluster_queue: Value,
+    #[serde(default)]
+    page_info: Value,
+}
+
+impl Buildkite {
+    pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
+        let (http, url) = Http::to(&args.url, args.server.insecure)?;
+        let token = Token::of(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
+        tags.insert("queue".to_owned(), args.queue.clone());
+        // Each engine is a stack of its own, and the same after a restart.
+        let own =
+            format!("{} {} {:?} {}", crate::workers::actor(), args.queue, args.runners.pool, args.runners.selector);
+        let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
+        let (url, queue) = (url.as_str().trim_end_matches('/').to_owned(), args.queue.clone());
+        Ok(Self {
+            http,
+            url,
+            token,
+            queue,
+            tags,
+            stack,
+            is_registered: Cell::new(false),
+            next_poll: Cell::new(Instant::now()),
+        })
+    }
+
+    fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
+    }
+
+    fn of_stack(&self, method: Method, path: &str) -> RequestBuilder {
+        self.request(method, &format!("{}/{path}", self.stack))
+    }
+
+    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ServerError> {
+        self.http.send(request, ("Token", &self.token.read()?)).await
+    }
+
+    async fn scheduled(&self) -> Result<Vec<Value>, ServerError> {
+        let (mut jobs, mut after) = (Vec::new(), None);
+        for _ in 0..PAGES_MAX {
+            let request = self.of_stack(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
+            let page: Page = self.send(request.query(&[("after", &after)])).await?;
+            if page.cluster_queue["paused"] == true {
+                return Ok(Vec::new());
+            }
+            jobs.extend(page.jobs.unwrap_or_default());
+            after = page.page_info["end_cursor"].as_str().map(str::to_owned);
+            if page.page_info["has_next_page"] != true {
+                break;
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// An agent that acquires a job is not asked for its tags, so they are compared here.
+    fn fits(&self, listed: &Value) -> bool {
+        let has = |rule: &str| match rule.split_once('=') {
+            Some(("queue", _)) => true,
+            Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
+            None => self.tags.contains_key(rule),
+        };
+        listed["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
+    }
+
+    fn job(&self, listed: &Value) -> Job {
+        let text = |field: &str| listed.pointer(field).and_then(Value::as_str).unwrap_or_default();
+        let (id, pipeline, step) = (text("/id").to_owned(), text("/pipeline/slug"), text("/step/key"));
+        let name = if step.is_empty() { pipeline } else { step }.to_owned();
+        let priority = listed["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
+        let job = Job { group: id.clone(), id, name, priority, ..Job::default() }.with_caches_of(&self.url, pipeline);
+        job.label("pipeline", pipeline)
+            .label("run", &listed["build"]["number"].to_string())
+            .label("branch", text("/build/branch"))
+    }
+
+    async fn reserve(&self, job: &Job) -> Result<bool, ServerError> {
+        let asked = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVED });
+        let answer: Value = self.send(self.of_stack(Method::PUT, "scheduled-jobs/batch-reserve").json(&asked)).await?;
+        Ok(answer["reserved"][0] == *job.id)
+    }
+}
+
+impl Source for Buildkite {
+    fn identity(&self) -> String {
+        format!("buildkite {} {}", self.url, self.queue)
+    }
+
+    fn program(&self) -> Program {
+        let in_folder = &["buildkite-agent"];
+        Program {
+            in_folder,
+            installed: in_folder.map(str::to_owned).into(),
+            server: self.url.clone(),
+            needs: &["git", "bash"],
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
+        let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
+        registered.map_err(|error| error.advising("It must be an agent token of the cluster that has the queue"))?;
+        self.is_registered.set(true);
+        Ok(format!("jobs of Buildkite's queue {}", self.queue))
+    }
+
+    async fn poll(&self, _: Asked<'_>) -> Result<Demand, ServerError> {
+        tokio::time::sleep_until(self.next_poll.get()).await;
+        self.next_poll.set(Instant::now() + POLL);
+        if !self.is_registered.get() {
+            self.connect().await?;
+        }
+        // Buildkite may have forgotten a stack that was away.
+        let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
+        listed.retain(|job| self.fits(job));
+        listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
+        Ok(Demand { waiting: listed.iter().map(|job| self.job(job)).collect(), ..Demand::default() })
+    }
+
+    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+        if !self.reserve(&runner.wanted).await? {
+            return Ok(None);
+        }
+        let mut tags: Vec<String> = self.tags.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        tags.sort();
+        let env = variables([
+            ("BUILDKITE_AGENT_TOKEN", &self.token.read()?),
+            ("BUILDKITE_AGENT_ENDPOINT", &self.url),
+            ("BUILDKITE_AGENT_ACQUIRE_JOB", &runner.wanted.id),
+            ("BUILDKITE_AGENT_NAME", &runner.name),
+            ("BUILDKITE_AGENT_TAGS", &tags.join(",")),
+        ]);
+        Ok(Some(Launch { script: SCRIPT, env, job: Some(runner.wanted.clone()), ..Launch::default() }))
+    }
+
+    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+        Ok(Dismissal::Busy)
+    }
+
+    /// The agent's status is the job's, if it has got that far.
+    async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+        let job = runner.wanted.clone();
+        let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
+        let request = self.of_stack(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+        let answer: Value = match self.send(request).await {
+            Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
+            answer => answer?,
+        };
+        match (answer["states"][&job.id].as_str().unwrap_or_default(), status) {
+            ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
+            (_, Some(0)) => ended(JobResult::Succeeded),
+            ("scheduled" | "reserved", _) => Ok(None),
+            (state, Some(status)) if NOT_ACQUIRED.contains(&status) && state != "finished" => {
+                ended(JobResult::Cancelled)
+            }
+            _ => ended(JobResult::Failed),
+        }
+    }
+
+    async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
+        if !self.reserve(job).await? {
+            return Ok(());
+        }
+        let detail = format!("Remuda gives this pipeline no worker: {}", &why[..why.floor_char_boundary(2_000)]);
+        let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
+        self.send::<IgnoredAny>(request.json(&json!({ "exit_status": -1, "detail": detail }))).await.map(drop)
+    }
+
+    async fn close(&self, _: &Store) -> Result<(), ServerError> {
+        self.send::<IgnoredAny>(self.of_stack(Method::POST, "deregister").json(&json!({}))).await.map(drop)
+    }
+}

@@ -1,0 +1,132 @@
+//! `runners check`: tries the CI server's token, leases one worker, looks at it as a runner would, and says what is missing.
+//!
+//! Never here: registering a runner, which could take a job.
+
+use remuda_client::execution::Output;
+use remuda_client::{Acquire, Client, Lease};
+use remuda_wire::v1::{JobOutcome, PoolSpec};
+use reqwest::Url;
+
+use super::Settings;
+use super::source::{Launch, Program, Source, variables};
+use crate::failure::Failure;
+use crate::{cells, leases, output, run, waiting};
+
+const SCRIPT: &str = include_str!("check.sh");
+/// Bytes of its output that are read.
+const BYTES_MAX: usize = 64 << 10;
+
+/// Something that was looked at.
+struct Finding {
+    name: String,
+    is_there: bool,
+    seen: String,
+}
+
+impl Finding {
+    fn new(name: &str, found: Result<String, String>) -> Self {
+        Self { name: name.to_owned(), is_there: found.is_ok(), seen: found.unwrap_or_else(|why| why).trim().to_owned() }
+    }
+
+    /// Without it no job runs; without the others some fail.
+    fn is_vital(&self) -> bool {
+        ["server", "runner", "network"].contains(&&*self.name)
+    }
+
+    fn remedy(&self, spec: &PoolSpec, pool: &str) -> String {
+        let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
+        let install =
+            if has_root { "install it on the hosts, or by the pool's root.prepare" } else { "install it on the hosts" };
+        match &*self.name {
+            "server" | "runner" => String::new(),
+            "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
+            "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
+            "network" if has_root => {
+                "jobs with a network of their own do not reach the host's loopback: name the server by \
+                                      an address that other machines reach, or set root.network=host"
+                    .to_owned()
+            }
+            "network" => "workers need a way to the server, its CA, and a proxy in --env if there is one".to_owned(),
+            "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
+            "docker" => {
+                "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
+            }
+            "node" => format!("actions such as checkout need it: {install}"),
+            _ => install.to_owned(),
+        }
+    }
+}
+
+pub(super) async fn check(
+    client: &Client,
+    source: &impl Source,
+    settings: &Settings,
+    spec: &PoolSpec,
+) -> Result<(), Failure> {
+    let (program, pool) = (source.program(), cells::short(&settings.pool));
+    let mut findings = Vec::new();
+    if !program.server.is_empty() {
+        findings.push(Finding::new("server", source.connect().await.map_err(|error| error.message)));
+    }
+    let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
+    findings.push(Finding::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
+    let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::size(spec.cache_bytes)));
+    findings.push(Finding::new("caches", caches.ok_or_else(|| "each job begins cold".to_owned())));
+    let wait = waiting::patience(None, leases::WAIT);
+    let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
+    let lease =
+        waiting::for_workers(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
+    let on_worker = look(client, &lease, settings, &program).await;
+    client.begin_return(lease.key(), JobOutcome::Success).await?;
+    findings.extend(on_worker?);
+    let mut lines = vec![format!("As a job on {}:", cells::short(lease.worker().as_str()))];
+    for finding in &findings {
+        let word = match (finding.is_there, finding.is_vital()) {
+            (true, _) => "ok",
+            (false, true) => "FAILED",
+            (false, false) => "missing",
+        };
+        lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.seen));
+        let remedy = Some(finding.remedy(spec, &pool)).filter(|remedy| !finding.is_there && !remedy.is_empty());
+        lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
+    }
+    lines.iter().try_for_each(|line| output::line(&remuda_daemon::escape::line(line.trim_end())))?;
+    match findings.iter().any(|finding| finding.is_vital() && !finding.is_there) {
+        true => Err(Failure::Unhealthy("runners cannot work like this".to_owned())),
+        false => Ok(()),
+    }
+}
+
+async fn look(client: &Client, lease: &Lease, settings: &Settings, program: &Program) -> Result<Vec<Finding>, Failure> {
+    settings.software.send(client, lease).await?;
+    let url = Url::parse(&program.server).ok();
+    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.as_ref().and_then(Url::port_or_known_default).unwrap_or_default().to_string();
+    let env = variables([
+        ("RUNNER_SERVER", &program.server),
+        ("RUNNER_HOST", host),
+        ("RUNNER_PORT", &port),
+        ("RUNNER_NEEDS", &program.needs.join(" ")),
+    ]);
+    let (command, env) = settings.software.command(Launch { script: SCRIPT, env, ..Launch::default() }, &settings.env);
+    let execution = client.execution(lease.key())?.merging_output();
+    execution.start(command, env, false).await?;
+    let (mut attachment, mut said, mut failure) = (execution.attach(), Vec::new(), None);
+    while let Some(output) = attachment.next().await {
+        match output? {
+            Output::Stdout(data) | Output::Stderr(data) if said.len() < BYTES_MAX => said.extend(data),
+            Output::Exit(exit) if run::status(&exit) != 0 => failure = Some(exit.failure),
+            _ => {}
+        }
+    }
+    let said = String::from_utf8_lossy(&said);
+    if let Some(failure) = failure {
+        return Ok(vec![Finding::new("runner", Err(format!("{said}{failure}")))]);
+    }
+    let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
+        [name, "ok", seen] => Some(Finding::new(name, Ok(seen.to_owned()))),
+        [name, _, seen] => Some(Finding::new(name, Err(seen.to_owned()))),
+        _ => None,
+    };
+    Ok(said.lines().filter_map(finding).collect())
+}

@@ -1,0 +1,65 @@
+//! A source without a server: it keeps a number of runners going, each of which waits for one job by itself.
+//!
+//! Never here: which job a runner has; nobody tells.
+
+use std::cell::Cell;
+
+use rustix::process::Signal;
+
+use super::http::ServerError;
+use super::source::{Asked, Demand, Dismissal, Job, Launch, Program, Registration, Source, variables};
+use crate::args::{CommandArgs, SignalWord};
+
+pub(super) struct Command {
+    words: Vec<String>,
+    count: usize,
+    stop_signal: Option<Signal>,
+    was_polled: Cell<bool>,
+}
+
+impl Command {
+    pub(super) fn new(args: &CommandArgs) -> Self {
+        let stop_signal = args.stop_signal.map(|word| match word {
+            SignalWord::Hup => Signal::HUP,
+            SignalWord::Int => Signal::INT,
+            SignalWord::Quit => Signal::QUIT,
+            SignalWord::Term => Signal::TERM,
+            SignalWord::Usr1 => Signal::USR1,
+        });
+        Self { words: args.command.clone(), count: args.count, stop_signal, was_polled: Cell::new(false) }
+    }
+}
+
+impl Source for Command {
+    fn identity(&self) -> String {
+        format!("command {}", self.words.join("\0"))
+    }
+
+    fn program(&self) -> Program {
+        Program { installed: self.words[..1].to_vec(), ..Program::default() }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        Ok(format!("runners of {}, {} at a time,", self.words[0], self.count))
+    }
+
+    async fn poll(&self, _: Asked<'_>) -> Result<Demand, ServerError> {
+        if self.was_polled.replace(true) {
+            std::future::pending::<()>().await;
+        }
+        Ok(Demand { counted: self.count, ..Demand::default() })
+    }
+
+    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+        let env = variables([("RUNNER_NAME", &runner.name)]);
+        Ok(Some(Launch { command: self.words.clone(), env, ..Launch::default() }))
+    }
+
+    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+        Ok(self.stop_signal.map_or(Dismissal::Busy, Dismissal::Signal))
+    }
+
+    async fn outcome(&self, _: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+        Ok(None)
+    }
+}

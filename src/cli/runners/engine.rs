@@ -1,0 +1,287 @@
+//! The control loop: it polls the CI server, starts the runners that are missing, and dismisses those that no job needs.
+//!
+//! Invariants
+//! * While the server does not answer, no runner is started and none is found surplus.
+//! * A runner that has a job is never stopped for the engine's sake.
+//! * What fails for one group, such as a repository whose job key is blocked, pauses only that group.
+//!
+//! Never here: the life of one runner, see `runner.rs`.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use remuda_client::{Client, Patience};
+use remuda_daemon::escape::line;
+use remuda_wire::v1::GetPoolStatsRequest;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Settings;
+use super::http::ServerError;
+use super::metrics::Metrics;
+use super::plan::{Seen, State, plan};
+use super::runner::{Runner, Stage};
+use super::source::{Asked, Demand, Job, Source};
+use super::store::Store;
+use crate::args::OnStopWord;
+use crate::cells;
+use crate::failure::Failure;
+
+/// Between two plans where nothing happens.
+const TICK: Duration = Duration::from_millis(500);
+/// The longest pause after failures.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// An idle runner is replaced after this: a job that it got later would have less of `lease.max`, and older software.
+const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
+/// An idle runner that has not taken a waiting job by then is reported.
+const SLOW: Duration = Duration::from_secs(60);
+/// At the end, for idle runners to leave, and again for the server to be told.
+const GOODBYE: Duration = Duration::from_secs(10);
+
+pub(super) struct Engine<S> {
+    pub(super) client: Client,
+    pub(super) source: S,
+    pub(super) settings: Settings,
+    pub(super) store: Store,
+    pub(super) metrics: Metrics,
+    runners: RefCell<Vec<Rc<Runner>>>,
+    /// None while the server does not answer.
+    demand: RefCell<Option<Demand>>,
+    /// By group: failures in a row, and until when no runner is started.
+    paused: RefCell<HashMap<String, (u32, Instant)>>,
+    stopping: Cell<Option<Instant>>,
+    /// Has the next plan made at once.
+    pub(super) changed: Notify,
+}
+
+/// The pause after so many failures in a row: a second, and twice as long after each.
+pub(super) fn pause(failures: u32) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(PAUSE_MAX)
+}
+
+impl<S: Source> Engine<S> {
+    pub(super) async fn new(client: Client, source: S, settings: Settings) -> Result<Self, Failure> {
+        let identity = format!("{}\n{}\n{}", source.identity(), settings.acquire.pool, settings.acquire.selector);
+        let store = Store::open(settings.args.state_dir.as_deref(), &identity)?;
+        let metrics = Metrics::default();
+        if let Some(address) = settings.args.admin {
+            metrics.serve(address).await?;
+        }
+        let (runners, demand, paused, stopping, changed) = Default::default();
+        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, stopping, changed })
+    }
+
+    /// Until it is stopped, or the server refuses it at the start.
+    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
+        let mut lives = FuturesUnordered::new();
+        for (key, registration) in self.store.load() {
+            let runner = Runner::adopted(registration, self.client.hold(key));
+            lives.push(self.live(self.add(runner)));
+        }
+        let mut polling = pin!(self.poll());
+        while !self.is_done() {
+            lives.extend(self.reconcile().into_iter().map(|job| self.live(self.add(Runner::new(job)))));
+            tokio::select! {
+                refusal = &mut polling => return Err(refusal.into()),
+                Some(()) = lives.next() => {}
+                () = self.changed.notified() => {}
+                () = sleep(TICK) => {}
+                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_to_stop(),
+            }
+        }
+        if let Ok(Err(error)) = timeout(GOODBYE, self.source.close(&self.store)).await {
+            self.complain(&error);
+        }
+        if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
+            tracing::info!(
+                "left running: {}; the same command takes over within 5 minutes",
+                cells::count(left, "runner")
+            );
+        }
+        Ok(())
+    }
+
+    fn add(&self, runner: Runner) -> Rc<Runner> {
+        let runner = Rc::new(runner);
+        self.runners.borrow_mut().push(Rc::clone(&runner));
+        runner
+    }
+
+    pub(super) fn remove(&self, runner: &Rc<Runner>) {
+        self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
+    }
+
+    fn count(&self, counts: impl Fn(&Runner) -> bool) -> usize {
+        self.runners.borrow().iter().filter(|runner| counts(runner)).count()
+    }
+
+    fn begin_to_stop(&self) {
+        self.stopping.set(Some(Instant::now()));
+        match (self.settings.args.on_stop, self.count(Runner::is_working)) {
+            (OnStopWord::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
+            _ => tracing::info!("stopping"),
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        let Some(since) = self.stopping.get() else { return false };
+        match (self.settings.args.on_stop, since.elapsed() > GOODBYE) {
+            (OnStopWord::Leave, true) => true,
+            (OnStopWord::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
+            // What a server that is away still has of a runner is removed by the next start.
+            (OnStopWord::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
+        }
+    }
+
+    /// Dismisses what is not needed, and gives the jobs for which runners are to be started.
+    fn reconcile(&self) -> Vec<Job> {
+        let (all, demand) = (self.runners.borrow(), self.demand.borrow());
+        let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != Stage::Returned).collect();
+        let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
+        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| Seen {
+            wanted: &registration.wanted,
+            state: registration.job.as_ref().map_or_else(|| runner.state_without_job(), |job| State::Busy(&job.id)),
+        });
+        let seen: Vec<Seen> = seen.collect();
+        let is_stopping = self.stopping.get().is_some();
+        self.metrics.show(&seen, demand.is_some() && !is_stopping);
+        if is_stopping {
+            runners.iter().for_each(|runner| runner.dismiss());
+        }
+        let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
+        let running = registrations.iter().filter(|one| one.job.as_ref().is_some_and(|job| job.result.is_none()));
+        let unknown = demand.counted.saturating_sub(running.count());
+        self.metrics.waiting(demand.waiting.len() + unknown);
+        let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
+        let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
+        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        paused.retain(|_, (_, until)| now < *until + 5 * PAUSE_MAX);
+        let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
+        let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
+        let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
+        // Of a source without a server nothing is known to wait.
+        let is_known = unknown > 0 && !self.source.program().server.is_empty();
+        let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
+        for (place, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
+            let is_surplus = surplus.contains(&place);
+            let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
+            self.judge(runner, seen.state, (is_surplus, has_work));
+        }
+        plan.missing.into_iter().cloned().collect()
+    }
+
+    fn judge(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
+        let is_idle = state == State::Idle;
+        let surplus_for = runner.surplus.lasted(is_surplus);
+        let is_over =
+            surplus_for.is_some_and(|time| state == State::Leasing || time >= self.settings.args.idle_timeout);
+        if is_over || runner.idle.lasted(is_idle).is_some_and(|time| time > IDLE_MAX) {
+            runner.dismiss();
+        }
+        if runner.needed.lasted(is_idle && has_work).is_some_and(|time| time > SLOW) {
+            runner.needed.lasted(false);
+            let name = &runner.registration.borrow().name;
+            tracing::warn!("{name} has not taken the job that waits for a minute. It said: {}", runner.last_words());
+        }
+    }
+
+    /// Starts no runner of a group for a while. Failures of runners that were started together count once.
+    pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
+        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
+        if now >= *until {
+            *failures += 1;
+            *until = now + pause(*failures).max(at_least.unwrap_or_default());
+        }
+        *until - now
+    }
+
+    /// A runner of the group has worked.
+    pub(super) fn succeeded(&self, group: &str) {
+        self.paused.borrow_mut().remove(group);
+    }
+
+    /// A job that the last poll may still list waits no more.
+    pub(super) fn forget(&self, job: &Job) {
+        if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
+            demand.waiting.retain(|other| other.id != job.id);
+        }
+    }
+
+    pub(super) fn note_job(&self, runner: &Runner, job: Job) {
+        self.forget(&job);
+        runner.tell(job);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn complain(&self, error: &ServerError) {
+        self.metrics.server_failed(error);
+        tracing::warn!("{}", line(&error.message));
+    }
+
+    /// Ends only where the server refuses before it has ever answered: then somebody is there to mend what was typed.
+    async fn poll(&self) -> ServerError {
+        let (mut failures, mut has_answered, mut workers) = (0, false, 1);
+        let mut connected = None;
+        loop {
+            let polled = async {
+                if connected.is_none() {
+                    connected = Some(self.source.connect().await?);
+                }
+                workers = self.workers().await.unwrap_or(workers);
+                let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
+                self.source.poll(Asked { capacity, runners: self.registered(), store: &self.store }).await
+            };
+            match polled.await {
+                Ok(demand) => {
+                    if !std::mem::replace(&mut has_answered, true) || failures > 0 {
+                        let (jobs, pool) =
+                            (connected.as_deref().unwrap_or_default(), cells::short(&self.settings.pool));
+                        tracing::info!("ready: {} run in pool {pool}", line(jobs));
+                    }
+                    failures = 0;
+                    self.take(demand);
+                }
+                Err(error) if error.is_refusal && !has_answered => return error,
+                Err(error) => {
+                    failures += 1;
+                    self.complain(&error);
+                    self.demand.replace(None);
+                    // A server that is back is found soon: its jobs wait meanwhile.
+                    let pause = pause(if error.is_refusal { failures } else { failures.min(4) });
+                    sleep(pause.max(error.retry_after.unwrap_or_default())).await;
+                }
+            }
+        }
+    }
+
+    fn registered(&self) -> Vec<super::source::Registration> {
+        let runners = self.runners.borrow();
+        let started = runners.iter().filter(|runner| runner.stage() == Stage::Started);
+        started.map(|runner| runner.registration.borrow().clone()).collect()
+    }
+
+    fn take(&self, mut demand: Demand) {
+        let taken = std::mem::take(&mut demand.taken);
+        self.demand.replace(Some(demand));
+        let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
+        let runners: HashMap<_, _> = self.runners.borrow().iter().map(by_name).collect();
+        for (name, job) in taken.into_iter().filter(|(name, _)| !name.is_empty()) {
+            runners.get(&name).into_iter().for_each(|runner| self.note_job(runner, job.clone()));
+        }
+        self.changed.notify_one();
+    }
+
+    /// The pool's workers that are or will be free for jobs; at least one, so that jobs wait where people see them.
+    async fn workers(&self) -> Option<usize> {
+        let request = GetPoolStatsRequest { name: self.settings.pool.clone(), read: None };
+        let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;
+        usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
+    }
+}

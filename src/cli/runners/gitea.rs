@@ -1,0 +1,360 @@
+//! Gitea Actions, from 1.25 on: its API lists the jobs, and an ephemeral runner does one.
+//!
+//! A runner is registered with the repository of the job that it is started for, and can take no job of another. So its lease has that
+//! repository's caches, and counts as that repository's. Runners that wait for jobs (`--min-idle`) are for all repositories, and have no
+//! caches.
+//!
+//! Invariants
+//! * A worker gets only its runner's own credential, which is good for one job.
+//! * A runner is unregistered only after its end: Gitea would remove one that has a job, too, and leave the job hanging.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::HashSet;
+use std::time::Duration;
+
+use remuda_daemon::escape::line;
+use reqwest::{Method, Url};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::http::{Http, ServerError, Token, found};
+use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use crate::args::GiteaArgs;
+use crate::failure::Failure;
+
+/// Between two polls, as Gitea's own runner has it.
+const POLL: Duration = Duration::from_secs(2);
+/// Items of a page; the server may give fewer.
+const PAGE: usize = 50;
+/// Pages of a list that are read.
+const PAGES_MAX: usize = 100;
+/// Sets of labels that no runner has, of which somebody is told.
+const TOLD_MAX: usize = 20;
+
+/// At SIGTERM it finishes a job that it has just got. The job's files lie where no cache keeps them.
+const SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
+unset RUNNER_REGISTRATION
+printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
+exec "$program" daemon --once --config config.yaml"#;
+
+const RIGHTS: &str = "The token must be of its owner, and may write `repository`; for an organization also `organization`, for a \
+                      user `user`, for the whole server `admin`. Gitea must be 1.25 or later, with Actions enabled";
+
+pub(super) struct Gitea {
+    http: Http,
+    url: Url,
+    token: Token,
+    /// As the runner takes them: each with the place where its jobs run.
+    labels: Vec<String>,
+    has_idle_runners: bool,
+    place: OnceCell<Place>,
+    next_poll: Cell<Instant>,
+    told: RefCell<HashSet<Vec<String>>>,
+}
+
+/// What the address means.
+struct Place {
+    /// The server's own address, without a slash at its end.
+    server: String,
+    /// Whose jobs, as a path of the API: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
+    scope: String,
+}
+
+#[derive(Deserialize)]
+struct ListedJob {
+    id: u64,
+    url: String,
+    run_id: u64,
+    name: String,
+    labels: Option<Vec<String>>,
+    #[serde(default)]
+    head_branch: String,
+    #[serde(default)]
+    conclusion: String,
+    #[serde(default)]
+    runner_name: String,
+}
+
+#[derive(Deserialize)]
+struct ListedRunner {
+    id: u64,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    #[serde(alias = "runners")]
+    jobs: Option<Vec<T>>,
+    total_count: usize,
+}
+
+/// The name of a label, which may say where its jobs run: `NAME:host`, `NAME:docker://IMAGE`.
+fn name_of(label: &str) -> &str {
+    let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
+    label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
+}
+
+impl Gitea {
+    pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
+        let (http, url) = Http::to(&args.url, args.server.insecure)?;
+        let token = Token::of(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+        let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
+        let labels = super::source::labels(&args.labels)?.iter().map(on_host).collect();
+        let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
+        Ok(Self {
+            http,
+            url,
+            token,
+            labels,
+            has_idle_runners,
+            place: OnceCell::new(),
+            next_poll,
+            told: RefCell::default(),
+        })
+    }
+
+    fn names(&self) -> Vec<&str> {
+        self.labels.iter().map(|label| name_of(label)).collect()
+    }
+
+    async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, ServerError> {
+        self.http
+            .send(self.http.request(method, &format!("{server}/api/v1/{path}")), ("token", &self.token.read()?))
+            .await
+    }
+
+    /// Gitea may be served below a path, so only its answers tell where its own address ends.
+    async fn place(&self) -> Result<&Place, ServerError> {
+        if let Some(place) = self.place.get() {
+            return Ok(place);
+        }
+        let parts: Vec<&str> = self.url.path().split('/').filter(|part| !part.is_empty()).collect();
+        for own in (parts.len().saturating_sub(2)..=parts.len()).rev() {
+            let server =
+                parts[..own].iter().fold(self.url.origin().ascii_serialization(), |url, part| url + "/" + part);
+            match self.call::<Value>(Method::GET, &server, "version").await {
+                Ok(answer) if answer["version"].is_string() => {}
+                Err(error) if !error.is_refusal || error.is(reqwest::StatusCode::UNAUTHORIZED) || own == 0 => {
+                    return Err(error);
+                }
+                Ok(_) | Err(_) => continue,
+            }
+            let scope = match parts[own..] {
+                [] => "admin".to_owned(),
+                [owner] => self.scope_of(&server, owner).await?,
+                _ => format!("repos/{}", parts[own..].join("/")),
+            };
+            return Ok(self.place.get_or_init(|| Place { server, scope }));
+        }
+        Err(ServerError::refusal(format!("{} is no Gitea, and no organization or repository of one", self.url)))
+    }
+
+    async fn scope_of(&self, server: &str, owner: &str) -> Result<String, ServerError> {
+        let user = self.call::<Value>(Method::GET, server, "user").await;
+        match user {
+            Ok(user) if user["login"].as_str().is_some_and(|own| own.eq_ignore_ascii_case(owner)) => {
+                Ok("user".to_owned())
+            }
+            Err(error) if !error.is_refusal => Err(error),
+            // The token of an organization need not read users.
+            Ok(_) | Err(_) => Ok(format!("orgs/{owner}")),
+        }
+    }
+
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
+        let (server, mut all) = (&self.place().await?.server, Vec::new());
+        for number in 1..=PAGES_MAX {
+            let page: Page<T> = self.call(Method::GET, server, &format!("{path}limit={PAGE}&page={number}")).await?;
+            let before = all.len();
+            all.extend(page.jobs.unwrap_or_default());
+            if all.len() == before || all.len() >= page.total_count {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    async fn jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
+        self.list(&format!("{}/actions/jobs?status={status}&", self.place().await?.scope)).await
+    }
+
+    /// Its id is its path in the API, and its group the scope in which a runner for it is registered.
+    fn job(&self, place: &Place, listed: &ListedJob) -> Job {
+        let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
+        let repository =
+            id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
+        let scope = if self.has_idle_runners { place.scope.clone() } else { format!("repos/{repository}") };
+        let result = match &*listed.conclusion {
+            "" => None,
+            "success" | "skipped" => Some(JobResult::Succeeded),
+            "cancelled" => Some(JobResult::Cancelled),
+            _ => Some(JobResult::Failed),
+        };
+        // A runner for all repositories waits as that of the job's, so that these share the pool.
+        let job = of_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
+        let job = job.label("owner", repository.split('/').next().unwrap_or_default());
+        Job { name: listed.name.clone(), result, id: id.clone(), ..job.label("run", &listed.run_id.to_string()) }
+    }
+
+    /// The job that a runner is known to have, as it stands now.
+    async fn again(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
+        let place = self.place().await?;
+        let listed: Option<ListedJob> = found(self.call(Method::GET, &place.server, &known.id).await)?;
+        Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
+            Some(listed) => self.job(place, &listed),
+            // It was deleted, or is run again.
+            None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
+        })
+    }
+
+    /// Whether our runners can take a job. If not, a wrong `runs-on` is the most likely reason why it waits.
+    fn fits(&self, listed: &ListedJob) -> bool {
+        let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
+        let fits = wanted.iter().all(|label| names.contains(&&**label));
+        let mut told = self.told.borrow_mut();
+        if !fits && told.len() < TOLD_MAX && told.insert(wanted.clone()) {
+            let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
+            tracing::info!(
+                "{}",
+                line(&format!("{name} is left to other runners: it runs on {wanted}, and --labels has {names}"))
+            );
+        }
+        fits
+    }
+}
+
+/// What a runner of this scope is for.
+fn of_scope(place: &Place, group: String) -> Job {
+    let job = match group.strip_prefix("repos/") {
+        // Gitea's names are the same in either case.
+        Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
+        None => Job::default(),
+    };
+    Job { group, ..job }
+}
+
+impl Source for Gitea {
+    fn identity(&self) -> String {
+        format!("gitea {}", self.url)
+    }
+
+    fn program(&self) -> Program {
+        let in_folder = &["gitea-runner", "act_runner"];
+        // Actions such as `checkout` are programs for Node.js, which this runner does not bring along.
+        Program {
+            in_folder,
+            installed: in_folder.map(str::to_owned).into(),
+            server: self.url.to_string(),
+            needs: &["git", "node"],
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        let Place { server, scope } = self.place().await?;
+        // It makes none where there is one, and tries the right to register.
+        let token =
+            self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
+        token.and(self.jobs("queued").await).map_err(|error| error.advising(RIGHTS))?;
+        Ok(format!(
+            "jobs of {} with `runs-on: {}`",
+            self.url.as_str().trim_end_matches('/'),
+            self.names().join("` or `")
+        ))
+    }
+
+    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
+        tokio::time::sleep_until(self.next_poll.get()).await;
+        let (place, began) = (self.place().await?, Instant::now());
+        // In this order none is missed that begins meanwhile.
+        let mut queued = self.jobs("queued").await?;
+        let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
+        let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
+        queued.retain(|job| !begun.contains(&job.id) && self.fits(job));
+        queued.sort_by_key(|job| job.id);
+        queued.dedup_by_key(|job| job.id);
+        let mut taken: Vec<_> = running.iter().map(|job| (job.runner_name.clone(), self.job(place, job))).collect();
+        for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
+            if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
+                taken.push((runner.name.clone(), self.again(runner, known).await?));
+            }
+        }
+        // A server with long lists gets time for its other work.
+        self.next_poll.set(began + POLL.max(4 * began.elapsed()));
+        let waiting = queued.iter().map(|job| self.job(place, job)).collect();
+        let any = of_scope(place, place.scope.clone());
+        Ok(Demand { waiting, counted: 0, any, taken })
+    }
+
+    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+        let (server, path) =
+            (&self.place().await?.server, format!("{}/actions/runners/registration-token", runner.wanted.group));
+        let token: Value = self.call(Method::POST, server, &path).await.map_err(|error| error.advising(RIGHTS))?;
+        let token = token["token"].as_str().unwrap_or_default();
+        let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
+        let request =
+            self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
+        let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
+        let made = &answer["runner"];
+        let id = made["id"].as_str().and_then(|id| id.parse::<u64>().ok());
+        let file = json!({
+            "id": id, "uuid": made["uuid"], "token": made["token"], "name": runner.name, "address": server,
+            "labels": self.labels, "ephemeral": true,
+        });
+        let env = variables([("RUNNER_REGISTRATION", &file.to_string())]);
+        Ok(Some(Launch { script: SCRIPT, env, ..Launch::default() }))
+    }
+
+    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+        Ok(Dismissal::Signal(rustix::process::Signal::TERM))
+    }
+
+    async fn outcome(&self, runner: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+        if let Some(known) = &runner.job {
+            return self.again(runner, known).await.map(Some);
+        }
+        // Its job was shorter than a poll: most likely the one that it was started for, else one of the last.
+        let (place, scope) = (self.place().await?, &runner.wanted.group);
+        let mut listed = Vec::new();
+        if !runner.wanted.id.is_empty() {
+            listed.extend(found(self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await)?);
+        }
+        for status in ["in_progress", "completed"] {
+            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE}&page={page}");
+            if listed.iter().all(|job| job.runner_name != runner.name)
+                && let Some(first) = found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+            {
+                let jobs = first.jobs.unwrap_or_default();
+                let last = first.total_count.div_ceil(jobs.len().max(1));
+                listed.extend(jobs);
+                for page in last.saturating_sub(1).max(2)..=last {
+                    let page: Page<ListedJob> = self.call(Method::GET, &place.server, &path(page)).await?;
+                    listed.extend(page.jobs.unwrap_or_default());
+                }
+            }
+        }
+        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job(place, job)))
+    }
+
+    /// By its name: the answer with its id may have been lost.
+    async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
+        let (server, path) = (&self.place().await?.server, format!("{}/actions/runners", runner.wanted.group));
+        let listed = found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
+        for own in listed.iter().filter(|listed| listed.name == runner.name) {
+            found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_place_is_cut_from_a_label() {
+        let labels = ["a", "a:host", "a:docker://node:22", "pool:7"];
+        assert_eq!(labels.map(name_of), ["a", "a", "a", "pool:7"]);
+    }
+}

@@ -1,0 +1,307 @@
+//! GitHub Actions, by a runner scale set: GitHub assigns jobs to the set, and tells of them in a long poll. Each runner gets a
+//! just-in-time configuration that is good for one job.
+//!
+//! GitHub chooses a runner's job. So only the runners of a repository's own scale set have caches.
+//!
+//! Invariants
+//! * The number of jobs is GitHub's own, never a count of messages: these may be lost or repeated.
+//! * A message is confirmed after its jobs were acquired.
+
+mod service;
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+
+use super::http::{ServerError, found};
+use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::store::Store;
+use crate::args::GithubArgs;
+use crate::failure::Failure;
+use service::Service;
+
+/// For a poll, which GitHub holds for 50 s.
+const POLL: Duration = Duration::from_secs(120);
+/// The note with the path of the open session.
+const SESSION: &str = "github-session";
+const SETS: &str = "runtime/runnerscalesets";
+const AGENTS: &str = "distributedtask/pools/0/agents";
+
+/// The runner writes beside its `bin`, so that is copied. It is started without `run.sh`, which hides its status.
+const SCRIPT: &str = r#"software=${program%/bin/*}
+cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
+bin/Runner.Listener run
+status=$?
+[ $status != 7 ] || echo "GitHub does not take this version of its runner any more: upgrade it"
+exit $status"#;
+
+pub(super) struct Github {
+    service: Service,
+    /// The first is the set's name.
+    labels: Vec<String>,
+    group: Option<String>,
+    /// The id of the scale set; 0 until it is known.
+    set: Cell<u64>,
+    session: RefCell<Option<Session>>,
+    last_message: Cell<u64>,
+    assigned: Cell<usize>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Session {
+    session_id: String,
+    message_queue_url: String,
+    message_queue_access_token: String,
+    statistics: Option<Statistics>,
+}
+
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Statistics {
+    total_assigned_jobs: usize,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Message {
+    message_id: u64,
+    /// JSON text: a list of what has happened to jobs.
+    body: Option<String>,
+    statistics: Option<Statistics>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    value: Option<Vec<Value>>,
+}
+
+impl Github {
+    pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
+        let (service, labels) = (Service::new(args)?, super::source::labels(&args.labels)?);
+        let (set, session, last_message, assigned) = Default::default();
+        Ok(Self { service, labels, group: args.group.clone(), set, session, last_message, assigned })
+    }
+
+    async fn first(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, ServerError> {
+        let listed: Listed = self.service.call(Method::GET, path, |request| request.query(query)).await?;
+        Ok(listed.value.unwrap_or_default().into_iter().next())
+    }
+
+    async fn group_id(&self) -> Result<u64, ServerError> {
+        let Some(name) = &self.group else { return Ok(1) };
+        let group = self.first("runtime/runnergroups/", &[("groupName", name)]).await?;
+        group
+            .and_then(|group| group["id"].as_u64())
+            .ok_or_else(|| ServerError::refusal(format!("there is no runner group {name}")))
+    }
+
+    /// Finds or makes the scale set, with the labels that were typed. Its runners never update themselves: the next one would again.
+    async fn scale_set(&self) -> Result<u64, ServerError> {
+        let (name, group) = (&self.labels[0], self.group_id().await?);
+        let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
+        let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
+        let known = self.first(SETS, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
+        let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
+            Some(id) => (Method::PATCH, format!("{SETS}/{id}")),
+            None => (Method::POST, SETS.to_owned()),
+        };
+        let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
+        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub has given the scale set no id"))
+    }
+
+    /// A scale set has one session. That of an engine which was killed would be in the way for minutes, so it is closed first.
+    async fn open(&self, store: &Store) -> Result<(), ServerError> {
+        self.close(store).await?;
+        self.set.set(self.scale_set().await?);
+        let (path, owner) =
+            (format!("{SETS}/{}/sessions", self.set.get()), json!({ "ownerName": crate::workers::actor() }));
+        let session: Session =
+            self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
+                let waits = if error.is(StatusCode::CONFLICT) {
+                    "; this engine waits until the other's session ends"
+                } else {
+                    ""
+                };
+                ServerError { message: error.message.clone() + waits, ..error }
+            })?;
+        store.note(SESSION, &format!("{path}/{}", session.session_id));
+        self.last_message.set(0);
+        self.assigned.set(session.statistics.unwrap_or_default().total_assigned_jobs);
+        self.session.replace(Some(session));
+        Ok(())
+    }
+
+    /// Calls with the session's token, and once more with a new one where that has expired.
+    async fn in_session<T: DeserializeOwned>(
+        &self,
+        request: impl AsyncFn(&Session) -> Result<RequestBuilder, ServerError>,
+    ) -> Result<T, ServerError> {
+        let once = async |session: &Session| {
+            self.service.http.send(request(session).await?, ("Bearer", &session.message_queue_access_token)).await
+        };
+        let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the session is closed"))?;
+        match once(&session).await {
+            Err(error) if error.is(StatusCode::UNAUTHORIZED) => {
+                let path = format!("{SETS}/{}/sessions/{}", self.set.get(), session.session_id);
+                let session: Session =
+                    self.service.call(Method::PATCH, &path, |request| request.json(&json!({}))).await?;
+                self.session.replace(Some(session.clone()));
+                once(&session).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// What the next message tells of jobs.
+    async fn next(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
+        let poll = async |session: &Session| {
+            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(POLL);
+            let last = Some(self.last_message.get()).filter(|last| *last > 0);
+            let request = request.query(&[("lastMessageId", last)]).header("X-ScaleSetMaxCapacity", capacity);
+            Ok(request.header("accept", "application/json; api-version=6.0-preview"))
+        };
+        let Some(message) = self.in_session::<Option<Message>>(poll).await? else { return Ok(Vec::new()) };
+        let news: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
+        let available = news.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
+        let ids: Vec<&Value> = available.map(|one| &one["runnerRequestId"]).collect();
+        if !ids.is_empty() {
+            let path = format!("{SETS}/{}/acquirejobs", self.set.get());
+            self.in_session::<IgnoredAny>(async |_| Ok(self.service.request(Method::POST, &path).await?.json(&ids)))
+                .await?;
+        }
+        self.last_message.set(message.message_id);
+        self.assigned.set(message.statistics.map_or(self.assigned.get(), |counts| counts.total_assigned_jobs));
+        let confirm = async |session: &Session| {
+            let mut url =
+                Url::parse(&session.message_queue_url).map_err(|error| ServerError::refusal(error.to_string()))?;
+            url.set_path(&format!("{}/{}", url.path(), message.message_id));
+            Ok(self.service.http.request(Method::DELETE, url.as_str()))
+        };
+        // The news must not be lost over this. A message that is not confirmed comes again, which does no harm.
+        if let Err(error) = self.in_session::<IgnoredAny>(confirm).await {
+            tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
+        }
+        Ok(news)
+    }
+
+    /// Removes a runner by its name, since the answer with its id may have been lost. GitHub refuses while it has a job.
+    async fn remove(&self, name: &str) -> Result<bool, ServerError> {
+        let Some(runner) = self.first(AGENTS, &[("agentName", name)]).await? else { return Ok(false) };
+        let removed =
+            self.service.call::<IgnoredAny>(Method::DELETE, &format!("{AGENTS}/{}", runner["id"]), |as_is| as_is).await;
+        Ok(found(removed)?.is_some())
+    }
+}
+
+/// The runner's name and the job, of news that one has begun or ended.
+fn taken(news: &Value) -> Option<(String, Job)> {
+    let text = |field: &str| news[field].as_str().unwrap_or_default();
+    let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
+        ("JobStarted", _) => None,
+        ("JobCompleted", "succeeded" | "succeededwithissues" | "skipped") => Some(JobResult::Succeeded),
+        ("JobCompleted", "canceled" | "cancelled") => Some(JobResult::Cancelled),
+        ("JobCompleted", _) => Some(JobResult::Failed),
+        _ => return None,
+    };
+    let job = Job {
+        id: news["runnerRequestId"].to_string(),
+        name: text("jobDisplayName").to_owned(),
+        result,
+        ..Job::default()
+    };
+    let job = job.label("repository", &format!("{}/{}", text("ownerName"), text("repositoryName")));
+    let job = job.label("owner", text("ownerName")).label("run", &news["workflowRunId"].to_string());
+    Some((text("runnerName").to_owned(), job))
+}
+
+impl Source for Github {
+    fn identity(&self) -> String {
+        format!("github {} {}", self.service.url, self.labels[0])
+    }
+
+    fn program(&self) -> Program {
+        let installed =
+            ["/opt/actions-runner/bin/Runner.Listener", "/home/runner/bin/Runner.Listener"].map(str::to_owned).into();
+        Program {
+            in_folder: &["bin/Runner.Listener"],
+            installed,
+            server: self.service.url.to_string(),
+            needs: &["git"],
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        self.first(SETS, &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])]).await?;
+        Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
+    }
+
+    async fn poll(&self, asked: Asked<'_>) -> Result<Demand, ServerError> {
+        let mut news = Vec::new();
+        if self.session.borrow().is_none() {
+            self.open(asked.store).await?;
+        } else {
+            news = self.next(asked.capacity).await.inspect_err(|error| {
+                // The session has timed out, or the scale set was deleted.
+                if error.is_refusal {
+                    self.session.take();
+                }
+            })?;
+        }
+        let any = match self.service.scope.strip_prefix("repos/") {
+            Some(name) => Job::default().label("repository", name).with_caches_of(self.service.url.as_str(), name),
+            None => Job::default(),
+        };
+        Ok(Demand {
+            waiting: Vec::new(),
+            counted: self.assigned.get(),
+            any,
+            taken: news.iter().filter_map(taken).collect(),
+        })
+    }
+
+    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+        let (path, asked) = (
+            format!("{SETS}/{}/generatejitconfig", self.set.get()),
+            json!({ "name": runner.name, "workFolder": "_work" }),
+        );
+        let made: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
+        let env = variables([
+            ("ACTIONS_RUNNER_INPUT_JITCONFIG", made["encodedJITConfig"].as_str().unwrap_or_default()),
+            ("ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE", "1"),
+            ("RUNNER_ALLOW_RUNASROOT", "1"),
+        ]);
+        Ok(Some(Launch { script: SCRIPT, env, ..Launch::default() }))
+    }
+
+    async fn dismiss(&self, runner: &Registration) -> Result<Dismissal, ServerError> {
+        match self.remove(&runner.name).await {
+            Err(error) if error.kind.contains("JobStillRunningException") => Ok(Dismissal::Busy),
+            removed => removed.map(|_| Dismissal::Removed),
+        }
+    }
+
+    /// A poll will tell. A runner that exits with 0 has had a job.
+    async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+        Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
+    }
+
+    async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
+        self.remove(&runner.name).await.map(drop)
+    }
+
+    async fn close(&self, store: &Store) -> Result<(), ServerError> {
+        let path = store.noted(SESSION);
+        if !path.is_empty() {
+            match self.service.call::<IgnoredAny>(Method::DELETE, &path, |as_is| as_is).await {
+                Err(error) if !error.is_refusal => return Err(error),
+                Ok(_) | Err(_) => store.note(SESSION, ""),
+            }
+        }
+        Ok(())
+    }
+}

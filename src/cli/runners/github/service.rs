@@ -1,0 +1,177 @@
+//! Signing in to GitHub's Actions service: from a personal token or an app's key to the service's address and admin token.
+//!
+//! ```text
+//!   app's key ──JWT──> installation token ─┐
+//!                      personal token ─────┴──> registration token ──> address and admin token, until that expires
+//! ```
+//!
+//! Never here: scale sets.
+
+use std::cell::RefCell;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use rustls::SignatureScheme;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::args::GithubArgs;
+use crate::failure::Failure;
+use crate::runners::http::{Http, ServerError, Token};
+
+/// Seconds by which the two clocks may differ.
+const SKEW: i64 = 60;
+
+const RIGHTS: &str = "For a repository the token needs `repo`, or to write Administration; for an organization `admin:org`, or to \
+                      write Self-hosted runners; for an enterprise a classic one with `manage_runners:enterprise`";
+
+pub(super) struct Service {
+    pub(super) http: Http,
+    pub(super) url: Url,
+    api: String,
+    /// Whose runners, as a path of the API: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
+    pub(super) scope: String,
+    secret: Token,
+    /// The app's id and installation; then the secret is its key.
+    app: Option<(String, u64)>,
+    admin: RefCell<Option<Admin>>,
+}
+
+#[derive(Clone, Deserialize)]
+struct Admin {
+    url: String,
+    token: String,
+}
+
+#[derive(Deserialize)]
+struct Issued {
+    token: String,
+}
+
+impl Service {
+    pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
+        let (http, mut url) = Http::to(&args.url, args.server.insecure)?;
+        let (api, scope, path) = place(&url).ok_or_else(|| {
+            Failure::usage(format!(
+                "{url} is no repository, organization or enterprise, such as https://github.com/my-org"
+            ))
+        })?;
+        url.set_path(&path);
+        let secret = match &args.app_key_file {
+            Some(file) => Token::in_file(file, "--app-key-file")?,
+            None => Token::of(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+        };
+        let app = args.app_id.clone().zip(args.app_installation);
+        Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
+    }
+
+    async fn admin(&self) -> Result<Admin, ServerError> {
+        if let Some(admin) = self.admin.borrow().clone().filter(|admin| !expires_soon(&admin.token)) {
+            return Ok(admin);
+        }
+        let post =
+            |path: &str| self.http.request(Method::POST, &format!("{}/{path}", self.api)).header("content-length", 0);
+        let mut token = self.secret.read()?;
+        if let Some((id, installation)) = &self.app {
+            let request = post(&format!("app/installations/{installation}/access_tokens"));
+            token = self.http.send::<Issued>(request, ("Bearer", &signed(id, &token)?)).await?.token;
+        }
+        let request = post(&format!("{}/actions/runners/registration-token", self.scope));
+        let issued: Issued =
+            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.advising(RIGHTS))?;
+        let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
+        let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
+        let admin = self.http.send::<Admin>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
+            // A new registration token takes a moment to be known there.
+            let is_early = error.is(StatusCode::UNAUTHORIZED) || error.is(StatusCode::FORBIDDEN);
+            ServerError { is_refusal: error.is_refusal && !is_early, ..error }
+        })?;
+        self.admin.replace(Some(admin.clone()));
+        Ok(admin)
+    }
+
+    /// A request to a path of the service.
+    pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ServerError> {
+        let url = format!("{}/_apis/{path}", self.admin().await?.url.trim_end_matches('/'));
+        Ok(self.http.request(method, &url).query(&[("api-version", "6.0-preview")]))
+    }
+
+    /// Calls as the admin, and once more where the token has been withdrawn.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        fill: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<T, ServerError> {
+        let once = async || {
+            let request = fill(self.request(method.clone(), path).await?);
+            self.http.send(request, ("Bearer", &self.admin().await?.token)).await
+        };
+        match once().await {
+            Err(error) if error.is(StatusCode::UNAUTHORIZED) && self.admin.take().is_some() => once().await,
+            answer => answer,
+        }
+    }
+}
+
+/// The API of an address, the scope that it means, and its path as GitHub wants to be told.
+fn place(url: &Url) -> Option<(String, String, String)> {
+    let host = url.host_str()?.trim_start_matches("www.");
+    let api = match host == "github.com" || host.ends_with(".ghe.com") {
+        true => format!("https://api.{host}"),
+        false => format!("{}/api/v3", url.origin().ascii_serialization()),
+    };
+    let parts: Vec<&str> = url.path().split('/').filter(|part| !part.is_empty()).collect();
+    let (scope, path) = match parts[..] {
+        ["enterprises", name, ..] => (format!("enterprises/{name}"), format!("enterprises/{name}")),
+        // As the pages of an organization and its settings have it.
+        [name] | ["orgs" | "organizations", name, ..] => (format!("orgs/{name}"), name.to_owned()),
+        [owner, name, ..] => (format!("repos/{owner}/{name}"), format!("{owner}/{name}")),
+        [] => return None,
+    };
+    Some((api, scope, path))
+}
+
+/// A JSON Web Token of an app, for some minutes.
+fn signed(app: &str, pem: &str) -> Result<String, ServerError> {
+    let unfit = || ServerError::refusal("--app-key-file: must have the app's private key, the .pem file from GitHub");
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| unfit())?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| unfit())?;
+    let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(unfit)?;
+    let from = jiff::Timestamp::now().as_second() - SKEW;
+    let parts = [json!({ "alg": "RS256", "typ": "JWT" }), json!({ "iss": app, "iat": from, "exp": from + 9 * 60 })];
+    let text = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let signature = signer.sign(text.as_bytes()).map_err(|_| unfit())?;
+    Ok(format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)))
+}
+
+fn expires_soon(token: &str) -> bool {
+    let claims = token.split('.').nth(1).and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
+    let claims: Value = claims.and_then(|claims| serde_json::from_slice(&claims).ok()).unwrap_or_default();
+    claims["exp"].as_i64().is_some_and(|end| end < jiff::Timestamp::now().as_second() + SKEW)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_taken_as_browsers_and_git_have_them() {
+        for (typed, api, scope) in [
+            ("https://github.com/my-org/", "https://api.github.com", "orgs/my-org"),
+            ("www.github.com/me/app.git", "https://api.github.com", "repos/me/app"),
+            ("https://github.com/me/app/actions?page=2", "https://api.github.com", "repos/me/app"),
+            ("https://github.com/organizations/my-org/settings/actions", "https://api.github.com", "orgs/my-org"),
+            ("https://firm.ghe.com/my-org", "https://api.firm.ghe.com", "orgs/my-org"),
+            ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
+        ] {
+            let (_, url) = Http::to(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
+            let found = place(&url).expect(typed);
+            assert_eq!((&*found.0, &*found.1), (api, scope));
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Calls to a CI server: its address, its token, and errors in words.
+//!
+//! Each call is made once. The engine tries again, and knows what may be repeated.
+//!
+//! Invariants
+//! * A token goes to another machine only by TLS, unless that was allowed. It follows no redirect, and is in no message.
+//!
+//! Never here: the routes of any one system.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use remuda_daemon::files;
+use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RETRY_AFTER};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::failure::Failure;
+
+/// For a connection.
+const CONNECT: Duration = Duration::from_secs(10);
+/// For an answer, unless a call says otherwise.
+const ANSWER: Duration = Duration::from_secs(30);
+/// Bytes of an answer.
+const BYTES_MAX: usize = 16 << 20;
+/// The pause at a rate limit that names none, and the longest that is heeded.
+const LIMITED: [u64; 2] = [60, 3_600];
+
+/// Why a call has failed.
+#[derive(Debug, Default)]
+pub(super) struct ServerError {
+    pub(super) message: String,
+    pub(super) status: Option<StatusCode>,
+    /// The name that the server gives the error, if any.
+    pub(super) kind: String,
+    /// Address or token are wrong: to try again does not help.
+    pub(super) is_refusal: bool,
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl ServerError {
+    pub(super) fn refusal(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_refusal: true, ..Self::default() }
+    }
+
+    pub(super) fn is(&self, status: StatusCode) -> bool {
+        self.status == Some(status)
+    }
+
+    /// With what to do about it, if it is a refusal.
+    pub(super) fn advising(mut self, advice: &str) -> Self {
+        if self.is_refusal {
+            self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));
+        }
+        self
+    }
+}
+
+impl From<ServerError> for Failure {
+    fn from(error: ServerError) -> Self {
+        if error.is_refusal { Self::usage(error.message) } else { Self::other(error.message) }
+    }
+}
+
+/// None in place of "not found".
+pub(super) fn found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
+    match answer {
+        Err(error) if error.is(StatusCode::NOT_FOUND) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// A secret of the CI server. A file is read for each use, so that it can be replaced.
+pub(super) enum Token {
+    File(PathBuf),
+    Text(String),
+}
+
+impl Token {
+    /// That of the flag's file, or else of the variable.
+    pub(super) fn of(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
+        let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
+            (Some(file), _) => Self::in_file(file, flag)?,
+            (None, Some(text)) => Self::Text(text),
+            (None, None) => {
+                return Err(Failure::usage(format!(
+                    "give the CI server's token with {flag} or {variable}; --token-file is for an account of Remuda"
+                )));
+            }
+        };
+        let is_one_word = token.read()?.bytes().all(|byte| byte.is_ascii_graphic());
+        let name = if file.is_some() { flag } else { variable };
+        if is_one_word {
+            Ok(token)
+        } else {
+            Err(Failure::usage(format!("{name}: must have the token, and nothing else")))
+        }
+    }
+
+    /// What cannot be read twice, such as a pipe, is read here.
+    pub(super) fn in_file(file: &Path, flag: &str) -> Result<Self, Failure> {
+        let file = files::locate(file).map_err(Failure::usage)?;
+        // Without its name: somebody may have typed the token there.
+        let text = files::read(&file).map_err(|error| Failure::usage(format!("{flag}: {error}")))?;
+        Ok(if file.is_file() && !files::is_stream(&file) { Self::File(file) } else { Self::Text(text) })
+    }
+
+    pub(super) fn read(&self) -> Result<String, ServerError> {
+        let text = match self {
+            Self::File(file) => {
+                files::read(file).map_err(|error| ServerError::refusal(format!("{}: {error}", file.display())))?
+            }
+            Self::Text(text) => text.clone(),
+        };
+        let text = text.trim_matches(|letter: char| letter.is_whitespace() || letter == '\u{feff}');
+        if text.is_empty() { Err(ServerError::refusal("the CI server's token is empty")) } else { Ok(text.to_owned()) }
+    }
+}
+
+/// The way to a server.
+pub(super) struct Http {
+    client: reqwest::Client,
+    insecure: bool,
+}
+
+impl Http {
+    /// With the address that was typed, without what browsers and git add to it.
+    pub(super) fn to(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
+        let typed = typed.trim();
+        let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
+        let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
+            Failure::usage("the CI server's address must be that of its pages, such as https://git.example/web")
+        })?;
+        if !url.username().is_empty() || url.password().is_some() {
+            return Err(Failure::usage("the CI server's address must have no user and no password"));
+        }
+        let path = url.path().trim_end_matches('/').trim_end_matches(".git").to_owned();
+        url.set_path(&path);
+        url.set_query(None);
+        url.set_fragment(None);
+        // Only the first call has an effect.
+        let _ = rustls::crypto::CryptoProvider::clone(&remuda_tls::provider()).install_default();
+        let mut builder = reqwest::Client::builder()
+            .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT)
+            .timeout(ANSWER);
+        if is_here(&url) {
+            builder = builder.no_proxy();
+        }
+        if url.scheme() == "http" {
+            // A machine without CAs can do this.
+            builder = builder.tls_certs_only([]);
+        }
+        let client = builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", causes(&error))))?;
+        let http = Self { client, insecure };
+        http.allows(&url)?;
+        Ok((http, url))
+    }
+
+    fn allows(&self, url: &Url) -> Result<(), ServerError> {
+        if url.scheme() == "https" || is_here(url) || self.insecure {
+            return Ok(());
+        }
+        let server = url.origin().ascii_serialization();
+        Err(ServerError::refusal(format!(
+            "anybody on the way to {server} could read the token: use https://, or --insecure"
+        )))
+    }
+
+    pub(super) fn request(&self, method: Method, url: &str) -> RequestBuilder {
+        self.client.request(method, url)
+    }
+
+    /// Sends a request, with a secret behind this word in `Authorization` unless the word is empty. An empty answer is `null`.
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        request: RequestBuilder,
+        (scheme, secret): (&str, &str),
+    ) -> Result<T, ServerError> {
+        let mut request = request.build().map_err(|error| ServerError::refusal(causes(&error.without_url())))?;
+        self.allows(request.url())?;
+        if !scheme.is_empty() {
+            let value = HeaderValue::try_from(format!("{scheme} {secret}"));
+            let mut value = value.map_err(|_| ServerError::refusal("the CI server's token must be one word"))?;
+            value.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, value);
+        }
+        let url = request.url();
+        let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
+        let away = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
+        let mut response = self.client.execute(request).await.map_err(|error| away(causes(&error.without_url())))?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| away(causes(&error.without_url())))? {
+            body.extend(chunk);
+            if body.len() > BYTES_MAX {
+                return Err(away(format!("the answer has more than {} MiB", BYTES_MAX >> 20)));
+            }
+        }
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+        if !response.status().is_success() {
+            return Err(failed(&call, &response, body, secret));
+        }
+        // The parser's own words may quote the answer, which may have a token.
+        let strange = |_| ServerError::refusal(format!("{call}: the answer is not one of this CI system's API"));
+        serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(strange)
+    }
+}
+
+fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
+    let (status, json) = (response.status(), serde_json::from_slice::<Value>(body).unwrap_or_default());
+    let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let mut said = json["message"].as_str().unwrap_or_default().to_owned();
+    if let Some(place) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
+        said = format!("it leads to {}", place.split('?').next().unwrap_or_default());
+    }
+    // Some servers repeat a token that they do not know.
+    let said: String = said.replace(secret, "..").chars().take(300).collect();
+    let is_limited = status == StatusCode::TOO_MANY_REQUESTS
+        || header("x-ratelimit-remaining") == Some("0")
+        || (status == StatusCode::FORBIDDEN && said.contains("rate limit"));
+    let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
+    let retry_after =
+        seconds.or(is_limited.then_some(LIMITED[0])).map(|seconds| Duration::from_secs(seconds.min(LIMITED[1])));
+    let passes = status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
+    ServerError {
+        message: if said.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {said}") },
+        status: Some(status),
+        kind: json["typeName"].as_str().unwrap_or_default().to_owned(),
+        is_refusal: !passes && retry_after.is_none(),
+        retry_after,
+    }
+}
+
+fn is_here(url: &Url) -> bool {
+    let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+    remuda_client::transport_is_private(&format!("http://{host}:{port}"))
+}
+
+/// The innermost cause, which is the one that says something.
+fn causes(error: &reqwest::Error) -> String {
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    let advice =
+        if cause.contains("UnknownIssuer") { "; add its CA to the system's, here and on the workers" } else { "" };
+    format!("{cause}{advice}")
+}

@@ -1,0 +1,108 @@
+//! The engine's metrics, and the port that shows them.
+//!
+//! Never here: names of repositories or jobs, so that the number of series stays bounded.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::http::StatusCode;
+use axum::routing::get;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use super::http::ServerError;
+use super::plan::{Seen, State};
+use crate::failure::Failure;
+
+type Label = [(&'static str, &'static str); 1];
+
+const STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Metrics {
+    runners: Family<Label, Gauge>,
+    waiting: Gauge,
+    ended: Family<Label, Counter>,
+    errors: Family<Label, Counter>,
+    is_ready: Arc<AtomicBool>,
+}
+
+impl Metrics {
+    /// All of them as they are scraped, each series from the start.
+    pub(crate) fn text(&self) -> String {
+        STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
+        ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
+        ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
+        let mut registry = Registry::with_prefix("remuda_runners");
+        let states =
+            "Runners that wait for a worker (`leasing`), wait for a job (`idle`), have one (`busy`), or are `leaving`";
+        registry.register("current", states, self.runners.clone());
+        registry.register(
+            "jobs_waiting",
+            "Jobs that wait at the CI server for one of these runners",
+            self.waiting.clone(),
+        );
+        let ended = "Runners that have ended: after a `job`, with `no_job`, or `not_started`";
+        registry.register("ended", ended, self.ended.clone());
+        let errors = "Calls that the CI server has `refused`, or for which it was `unavailable`";
+        registry.register("server_errors", errors, self.errors.clone());
+        let mut text = String::new();
+        // Writing to a string cannot fail.
+        let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+        text
+    }
+
+    pub(super) fn show(&self, runners: &[Seen], is_ready: bool) {
+        self.is_ready.store(is_ready, Ordering::Relaxed);
+        let mut counts = [0; STATES.len()];
+        for runner in runners {
+            counts[match runner.state {
+                State::Leasing => 0,
+                State::Idle => 1,
+                State::Busy(_) => 2,
+                State::Leaving => 3,
+            }] += 1;
+        }
+        for (state, count) in STATES.into_iter().zip(counts) {
+            self.runners.get_or_create(&[("state", state)]).set(count);
+        }
+    }
+
+    pub(super) fn waiting(&self, jobs: usize) {
+        self.waiting.set(jobs.try_into().unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn ended(&self, has_failed: bool, had_job: bool) {
+        let result = match (has_failed, had_job) {
+            (true, _) => "not_started",
+            (false, true) => "job",
+            (false, false) => "no_job",
+        };
+        self.ended.get_or_create(&[("result", result)]).inc();
+    }
+
+    pub(super) fn server_failed(&self, error: &ServerError) {
+        self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
+    }
+
+    /// Serves them for as long as the process lives. It is ready while the CI server answers.
+    pub(super) async fn serve(&self, address: SocketAddr) -> Result<(), Failure> {
+        let listener = tokio::net::TcpListener::bind(address).await;
+        let listener =
+            listener.map_err(|error| Failure::other(format!("cannot listen on {address} (--admin): {error}")))?;
+        let (metrics, is_ready) = (self.clone(), Arc::clone(&self.is_ready));
+        let ready = async move || match is_ready.load(Ordering::Relaxed) {
+            true => (StatusCode::OK, "[+]ci-server ok\n"),
+            false => (StatusCode::SERVICE_UNAVAILABLE, "[-]ci-server none\n"),
+        };
+        let routes = axum::Router::new()
+            .route("/metrics", get(async move || metrics.text()))
+            .route("/livez", get(async || "[+]runners ok\n"))
+            .route("/readyz", get(ready));
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! Autoscaling as a pure function: from the jobs that wait and the runners that there are, to those that are missing and surplus.
+//!
+//! It counts by groups, since the server and not the engine decides which job a runner gets. Nothing is counted up or down, so a lost
+//! message leaves no error behind.
+//!
+//! Never here: time, and so when a surplus runner goes.
+
+use std::collections::{BTreeMap, HashSet};
+
+use super::source::Job;
+
+/// Acquires that wait at a time: each is a call that stays open.
+const LEASING_MAX: usize = 128;
+
+/// A runner, as far as planning needs it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Seen<'a> {
+    /// The job that it was started for.
+    pub(super) wanted: &'a Job,
+    pub(super) state: State<'a>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State<'a> {
+    /// It waits for a worker.
+    Leasing,
+    /// It has one, and will take a job.
+    Idle,
+    /// It has the job with this id.
+    Busy(&'a str),
+    /// It has a worker, and will take no job.
+    Leaving,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    /// A runner is to be started for each, in this order.
+    pub(super) missing: Vec<&'a Job>,
+    /// The places of the runners that no job needs.
+    pub(super) surplus: Vec<usize>,
+}
+
+#[derive(Default)]
+struct Group<'a> {
+    /// With their places in the server's queue.
+    jobs: Vec<(usize, &'a Job)>,
+    /// The places of those that lease or are idle.
+    free: Vec<usize>,
+    busy: usize,
+}
+
+/// `is_paused`: no runner is to be started for this group now. Where `max` leaves room for only some, groups with the fewest go first.
+pub(super) fn plan<'a>(
+    waiting: &[&'a Job],
+    runners: &[Seen<'a>],
+    max: usize,
+    is_paused: impl Fn(&str) -> bool,
+) -> Plan<'a> {
+    let (mut groups, mut taken) = (BTreeMap::<&str, Group>::new(), HashSet::new());
+    for (place, runner) in runners.iter().enumerate() {
+        let group = groups.entry(&runner.wanted.group).or_default();
+        match runner.state {
+            State::Leasing | State::Idle => group.free.push(place),
+            State::Busy(id) => {
+                group.busy += 1;
+                taken.insert(id);
+            }
+            State::Leaving => {}
+        }
+    }
+    // The server's list is a little old.
+    for (place, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id)) {
+        groups.entry(&job.group).or_default().jobs.push((place, job));
+    }
+    let (mut missing, mut surplus) = (Vec::new(), Vec::new());
+    for (name, Group { jobs, mut free, busy }) in groups {
+        let waits: HashSet<&str> = jobs.iter().map(|(_, job)| &*job.id).collect();
+        free.sort_by_key(|at| (runners[*at].state == State::Leasing, !waits.contains(&*runners[*at].wanted.id)));
+        surplus.extend(free.iter().skip(jobs.len()));
+        let named: HashSet<&str> = free.iter().map(|at| &*runners[*at].wanted.id).filter(|id| !id.is_empty()).collect();
+        let unnamed: Vec<_> = jobs.iter().filter(|(_, job)| !named.contains(&*job.id)).collect();
+        // The runners that there are will get the first ones.
+        let covered = unnamed.len().saturating_sub(jobs.len().saturating_sub(free.len()));
+        if !is_paused(name) {
+            let turns = (busy + free.len()..).zip(&unnamed[covered..]);
+            missing.extend(turns.map(|(has, (place, job))| (has, *place, *job)));
+        }
+    }
+    missing.sort_by_key(|(has, place, _)| (*has, *place));
+    let leasing = runners.iter().filter(|runner| runner.state == State::Leasing).count();
+    missing.truncate(max.saturating_sub(runners.len()).min(LEASING_MAX.saturating_sub(leasing)));
+    // Runners are started in the server's order, so that they stand in the pool's queue in that.
+    missing.sort_by_key(|(_, place, _)| *place);
+    Plan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    fn job(group: &str, id: usize) -> Job {
+        Job { group: group.to_owned(), id: id.to_string(), ..Job::default() }
+    }
+
+    fn ids<'a>(plan: &Plan<'a>) -> Vec<&'a str> {
+        plan.missing.iter().map(|job| &*job.id).collect()
+    }
+
+    #[test]
+    fn a_flood_leaves_room_for_another_repository_and_a_paused_one_takes_none() {
+        let jobs: Vec<Job> = (0..500).map(|id| job(if id < 499 { "flood" } else { "small" }, id)).collect();
+        let waiting: Vec<&Job> = jobs.iter().collect();
+        assert_eq!(ids(&plan(&waiting, &[], 3, |_| false)), ["0", "1", "499"]);
+        assert_eq!(ids(&plan(&waiting, &[], 3, |group| group == "flood")), ["499"]);
+        assert_eq!(plan(&waiting, &[], usize::MAX, |_| false).missing.len(), LEASING_MAX);
+    }
+
+    #[test]
+    fn an_acquire_goes_before_a_started_runner_and_that_of_a_cancelled_job_first() {
+        let jobs = [job("a", 0), job("a", 1), job("a", 2)];
+        let seen = |at: usize, state| Seen { wanted: &jobs[at], state };
+        let runners = [seen(1, State::Leasing), seen(2, State::Leasing), seen(0, State::Idle)];
+        assert_eq!(plan(&[&jobs[0], &jobs[2]], &runners, 9, |_| false).surplus, [0]);
+        assert_eq!(plan(&[&jobs[2]], &runners, 9, |_| false).surplus, [1, 0]);
+    }
+
+    #[test]
+    fn after_a_plan_each_job_that_waits_has_one_runner_of_its_group() {
+        let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+        for _ in 0..2_000 {
+            let mut jobs: Vec<Job> = (0..12).map(|id| job(["a", "b", "c"][rng.random_range(0..3)], id)).collect();
+            jobs.extend([Job::default(), Job::default()]);
+            let waiting: Vec<&Job> = jobs.iter().filter(|_| rng.random()).collect();
+            let mut runners = Vec::new();
+            for wanted in &jobs {
+                let states = [State::Leasing, State::Idle, State::Busy(&wanted.id), State::Leaving];
+                runners.extend(states.get(rng.random_range(0..9)).map(|state| Seen { wanted, state: *state }));
+            }
+            let Plan { missing, surplus } = plan(&waiting, &runners, usize::MAX, |_| false);
+            assert!(surplus.iter().all(|at| matches!(runners[*at].state, State::Leasing | State::Idle)));
+            surplus.iter().for_each(|at| runners[*at].state = State::Leaving);
+            runners.extend(missing.iter().map(|wanted| Seen { wanted, state: State::Leasing }));
+            for group in ["a", "b", "c", ""] {
+                let runs =
+                    |job: &Job| !job.id.is_empty() && runners.iter().any(|one| one.state == State::Busy(&job.id));
+                let free = runners.iter().filter(|runner| matches!(runner.state, State::Leasing | State::Idle));
+                let jobs = waiting.iter().filter(|job| job.group == group && !runs(job));
+                assert_eq!(free.filter(|runner| runner.wanted.group == group).count(), jobs.count());
+            }
+        }
+    }
+}

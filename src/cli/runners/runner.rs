@@ -1,0 +1,501 @@
+//! The life of one runner, from the acquire for it to the removal of what the CI server has of it.
+//!
+//! ```text
+//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or given up──> Ending ──return──> Returned ──unregistered──> gone
+//! ```
+//!
+//! The lease comes before the registration: a lease without a runner is simply returned, while a runner without a machine has to be
+//! removed at the server. A restarted engine finds it by its file, and goes on at Started.
+//!
+//! Invariants
+//! * Its file is written before it is registered, and removed after it is unregistered.
+//! * A red job is no fault of its worker: only a runner that does not start is returned with FAILURE.
+//!
+//! Never here: how many runners there are, see `engine.rs`.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use remuda_client::execution::{Execution, Output};
+use remuda_client::{Acquire, JobId, Lease, WorkerReturnError};
+use remuda_daemon::escape::line;
+use remuda_wire::reasons;
+use remuda_wire::v1::{JobOutcome, RenewalResult};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::engine::{Engine, pause};
+use super::http::ServerError;
+use super::plan::State;
+use super::source::{Dismissal, Job, JobResult, Registration, Source};
+use crate::failure::Failure;
+use crate::lease_file::StoredLease;
+use crate::{cells, project, run};
+
+/// How long a lease lasts without the engine, and so how long that may be away. So long a job may also do without its agent.
+const TTL: Duration = Duration::from_secs(5 * 60);
+/// How long an acquire waits: the longest there is, since the next one begins at the end of the queue.
+const WAIT: Duration = Duration::from_secs(24 * 3_600);
+/// A runner that fails sooner, and had no job, did not start.
+const EARLY: Duration = Duration::from_secs(10);
+/// For the server to tell the result of a job whose runner has ended well.
+const RESULT: Duration = Duration::from_secs(30);
+/// For a runner to exit once the server says that its job is over, and for the agent of one that has no job to answer.
+const EXIT: Duration = Duration::from_secs(60);
+/// A worker on which a runner did not start is kept for so long, so that the next try gets another one.
+const KEPT: Duration = Duration::from_secs(3);
+/// Between two looks at a lease, and for the first answer of its agent.
+const LOOK: Duration = Duration::from_secs(10);
+/// Between two tries at something that a runner waits for.
+const AGAIN: Duration = Duration::from_secs(1);
+/// Bytes of a runner's output that are kept for a message.
+const TAIL: usize = 600;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    #[default]
+    Leasing,
+    Starting,
+    Started,
+    Ending,
+    Returned,
+}
+
+/// For how long a condition has held each time that it was looked at.
+#[derive(Debug, Default)]
+pub(super) struct Stopwatch(Cell<Option<Instant>>);
+
+impl Stopwatch {
+    /// None where it does not hold.
+    pub(super) fn lasted(&self, holds: bool) -> Option<Duration> {
+        self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
+        self.0.get().map(|since| since.elapsed())
+    }
+}
+
+/// A runner, as its own future and the control loop share it.
+#[derive(Debug, Default)]
+pub(super) struct Runner {
+    pub(super) registration: RefCell<Registration>,
+    /// The lease of one that an earlier start of the engine has left.
+    adopted: Option<Lease>,
+    stage: Cell<Stage>,
+    is_dismissed: Cell<bool>,
+    /// Its agent does not answer the cluster.
+    is_silent: Cell<bool>,
+    /// The end of its output.
+    tail: RefCell<Vec<u8>>,
+    /// It has a job or a result, or is dismissed.
+    news: Notify,
+    pub(super) surplus: Stopwatch,
+    pub(super) idle: Stopwatch,
+    pub(super) needed: Stopwatch,
+}
+
+/// How a runner has ended.
+#[derive(Debug)]
+enum End {
+    /// With this status, after so long.
+    Exited(u8, Duration),
+    /// It was not needed.
+    Dismissed,
+    /// The worker would not start it.
+    NotStarted(String),
+    /// The server would not register it.
+    NotRegistered(ServerError),
+    /// Its lease has ended, or it was given up.
+    Lost(String),
+}
+
+impl Runner {
+    pub(super) fn new(wanted: Job) -> Self {
+        Self { registration: RefCell::new(Registration { wanted, ..Registration::default() }), ..Self::default() }
+    }
+
+    pub(super) fn adopted(registration: Registration, lease: Lease) -> Self {
+        Self {
+            registration: RefCell::new(registration),
+            adopted: Some(lease),
+            stage: Cell::new(Stage::Started),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.stage.get()
+    }
+
+    /// Whether it has a job that is not over.
+    pub(super) fn is_working(&self) -> bool {
+        self.stage() == Stage::Started && self.job().is_some_and(|job| job.result.is_none())
+    }
+
+    pub(super) fn state_without_job(&self) -> State<'static> {
+        match self.stage() {
+            _ if self.is_dismissed.get() || self.is_silent.get() => State::Leaving,
+            Stage::Leasing => State::Leasing,
+            // One that has just ended may have had the job that is still listed.
+            Stage::Starting | Stage::Started | Stage::Ending => State::Idle,
+            Stage::Returned => State::Leaving,
+        }
+    }
+
+    /// Has it leave, unless it has a job.
+    pub(super) fn dismiss(&self) {
+        if self.job().is_none() && !self.is_dismissed.replace(true) {
+            self.news.notify_one();
+        }
+    }
+
+    /// Notes its job. A result stays: a poll may be older than it.
+    pub(super) fn tell(&self, job: Job) {
+        if self.job().is_none_or(|known| known != job && known.result.is_none()) {
+            self.registration.borrow_mut().job = Some(job);
+            self.news.notify_one();
+        }
+    }
+
+    pub(super) fn last_words(&self) -> String {
+        let tail = String::from_utf8_lossy(&self.tail.borrow()).split_whitespace().collect::<Vec<_>>().join(" ");
+        if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
+    }
+
+    fn job(&self) -> Option<Job> {
+        self.registration.borrow().job.clone()
+    }
+
+    fn known(&self) -> Registration {
+        self.registration.borrow().clone()
+    }
+
+    async fn dismissed(&self) {
+        while !self.is_dismissed.get() {
+            self.news.notified().await;
+        }
+    }
+}
+
+impl<S: Source> Engine<S> {
+    pub(super) async fn live(&self, runner: Rc<Runner>) {
+        let adopted = &runner.adopted;
+        let lease = match adopted {
+            Some(lease) => Some(lease.clone()),
+            None => self.lease(&runner).await,
+        };
+        if let Some(lease) = lease {
+            // Meanwhile `remuda logs` and `remuda shell` find it.
+            let stored = StoredLease::new(lease.key());
+            let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
+                Ok(()) => self.attend(&runner, &lease).await,
+                Err(end) => end,
+            };
+            self.finish(&runner, &lease, end).await;
+            drop(stored);
+            self.unregister(&runner).await;
+            self.store.remove(lease.key());
+        }
+        self.remove(&runner);
+    }
+
+    async fn lease(&self, runner: &Runner) -> Option<Lease> {
+        let wanted = runner.known().wanted;
+        let mut acquire = Acquire { ttl: Some(TTL), wait: WAIT, ..self.settings.acquire.clone() };
+        acquire.job = name_of(&wanted).unwrap_or(acquire.job);
+        acquire.job_labels = self.labels_of(&wanted);
+        acquire.priority = acquire.priority.saturating_add(wanted.priority);
+        let error = tokio::select! {
+            biased;
+            () = runner.dismissed() => return None,
+            lease = self.client.acquire(&acquire) => match lease {
+                Ok(lease) => {
+                    let worker = project::label_value(lease.worker().bare());
+                    let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
+                    runner.registration.borrow_mut().name = name;
+                    runner.stage.set(Stage::Starting);
+                    return Some(lease);
+                }
+                Err(error) => error,
+            },
+        };
+        self.back_off(&wanted.group, None);
+        tracing::warn!("no worker for {}: {}", title(&wanted), line(error.message()));
+        if error.is(reasons::JOB_KEY_FENCED.name)
+            && let Err(error) = self.source.refuse(&wanted, error.message()).await
+        {
+            self.complain(&error);
+        }
+        None
+    }
+
+    /// What was typed goes before what the source says.
+    fn labels_of(&self, job: &Job) -> HashMap<String, String> {
+        job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
+    }
+
+    async fn start(&self, runner: &Runner, lease: &Lease) -> Result<(), End> {
+        let lost = |failure: Failure| End::Lost(failure.message());
+        let not_started = |failure: Failure| End::NotStarted(failure.message());
+        self.store.save(lease.key(), &runner.known()).map_err(lost)?;
+        let mut watched = lease.clone();
+        tokio::select! {
+            biased;
+            () = runner.dismissed() => return Err(End::Dismissed),
+            failure = run::lost(&mut watched) => return Err(lost(failure)),
+            sent = self.prepare(lease) => sent.map_err(not_started)?,
+        }
+        let launch = self.source.register(&runner.known()).await.map_err(End::NotRegistered)?;
+        let Some(mut launch) = launch else {
+            self.forget(&runner.known().wanted);
+            return Err(End::Dismissed);
+        };
+        let job = launch.job.take();
+        let (command, env) = self.settings.software.command(launch, &self.settings.env);
+        let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
+        started.await.map_err(|error| not_started(error.into()))?;
+        job.into_iter().for_each(|job| self.note_job(runner, job));
+        runner.stage.set(Stage::Started);
+        Ok(())
+    }
+
+    /// Makes sure that the worker's agent answers, which other calls would wait a minute for, and sends the software.
+    async fn prepare(&self, lease: &Lease) -> Result<(), Failure> {
+        let execution = self.client.execution(lease.key())?;
+        if timeout(LOOK, execution.standing()).await.is_err() {
+            return Err(Failure::other("its agent does not answer this machine"));
+        }
+        self.settings.software.send(&self.client, lease).await
+    }
+
+    /// How the lease stands, by a renewal of its own: the library's come only every few minutes. None where nobody answers.
+    async fn standing(&self, lease: &Lease) -> Option<Result<RenewalResult, End>> {
+        let renewed = self.client.renew(lease.key(), None).await.ok()?;
+        Some(match &*renewed.refused {
+            _ if renewed.interrupted => Err(End::Lost("its host was restarted".to_owned())),
+            "" => Ok(renewed),
+            _ => Err(End::Lost(renewed.detail)),
+        })
+    }
+
+    /// Follows the runner to its end. Its output must be read all the time, or it would wait.
+    async fn attend(&self, runner: &Runner, lease: &Lease) -> End {
+        let execution = match self.client.execution(lease.key()) {
+            Ok(execution) => execution,
+            Err(error) => return End::Lost(error.message().to_owned()),
+        };
+        let end = tokio::select! {
+            end = read(runner, &execution) => end,
+            end = self.look_after(runner, lease, &execution) => end,
+        };
+        match end {
+            // So it also ends when somebody stops its job.
+            End::Exited(1.., _) => self.standing(lease).await.and_then(Result::err).unwrap_or(end),
+            end => end,
+        }
+    }
+
+    /// Passes news on, dismisses the runner, and ends where it is to be given up.
+    async fn look_after(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> End {
+        let (mut described, mut is_signalled) = (None, false);
+        let [looked, silent, over] = <[Stopwatch; 3]>::default();
+        loop {
+            let known = runner.known();
+            if described.as_ref() != Some(&known) && self.describe(lease, &known).await {
+                if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
+                    self.succeeded(&known.wanted.group);
+                    tracing::info!("{} runs on {}", title(job), cells::short(lease.worker().as_str()));
+                }
+                if let Err(failure) = self.store.save(lease.key(), &known) {
+                    tracing::warn!("{}", failure.message());
+                }
+                described = Some(known.clone());
+            }
+            if looked.lasted(true).is_some_and(|time| time > LOOK) {
+                looked.lasted(false);
+                match self.standing(lease).await {
+                    Some(Ok(standing)) => {
+                        runner.is_silent.set(standing.agent_silent);
+                        standing.draining.iter().for_each(|_| runner.dismiss());
+                    }
+                    Some(Err(end)) => return end,
+                    None => {}
+                }
+            }
+            if runner.is_dismissed.get() && known.job.is_none() && !is_signalled {
+                match self.source.dismiss(&known).await {
+                    Ok(Dismissal::Removed) => return End::Dismissed,
+                    Ok(Dismissal::Signal(signal)) => {
+                        is_signalled =
+                            matches!(timeout(5 * AGAIN, execution.signal(signal.as_raw())).await, Ok(Ok(())));
+                    }
+                    Ok(Dismissal::Busy) if runner.job().is_none() => self.note_job(runner, Job::default()),
+                    Ok(Dismissal::Busy) => {}
+                    Err(error) => self.complain(&error),
+                }
+            }
+            let is_over = known.job.as_ref().is_some_and(|job| job.result.is_some());
+            let may_work = known.job.is_some() || self.source.program().server.is_empty();
+            let patience = if may_work { TTL } else { EXIT };
+            if silent.lasted(runner.is_silent.get()).is_some_and(|time| is_over || time > patience) {
+                return End::Lost("its host does not answer".to_owned());
+            }
+            if over.lasted(is_over).is_some_and(|time| time > EXIT) {
+                return End::Lost("it did not exit after its job".to_owned());
+            }
+            let _ = timeout(AGAIN, runner.news.notified()).await;
+        }
+    }
+
+    /// Tells the cluster whose lease it is. False: that is to be tried again.
+    async fn describe(&self, lease: &Lease, runner: &Registration) -> bool {
+        let name = runner.job.as_ref().and_then(name_of).map_or_else(|| runner.name.clone(), |name| name.to_string());
+        let mut labels = runner.job.as_ref().map(|job| self.labels_of(job)).unwrap_or_default();
+        labels.insert("runner".to_owned(), runner.name.clone());
+        let result = runner.job.as_ref().and_then(|job| job.result);
+        labels.extend(result.map(|result| ("job-result".to_owned(), result.word().to_owned())));
+        // A cluster of an earlier release refuses it, and lists the job as it was acquired.
+        !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| is_away(&error))
+    }
+
+    /// Finds out what the runner has done, says so, and returns the worker.
+    async fn finish(&self, runner: &Runner, lease: &Lease, end: End) {
+        let has_run = runner.stage.replace(Stage::Ending) == Stage::Started && !matches!(end, End::Dismissed);
+        let status = if let End::Exited(status, _) = &end { Some(*status) } else { None };
+        if has_run {
+            self.learn_outcome(runner, status).await;
+        }
+        let (known, worker) = (runner.known(), cells::short(lease.worker().as_str()));
+        let (name, group, job) = (&known.name, &known.wanted.group, known.job.as_ref());
+        let failure = match &end {
+            End::NotStarted(why) => Some(line(why).into_owned()),
+            End::Exited(status @ 1.., took) if job.is_none() && *took < EARLY && !runner.is_dismissed.get() => {
+                Some(format!("it ended with status {status}, and said: {}", runner.last_words()))
+            }
+            _ => None,
+        };
+        self.metrics.ended(failure.is_some(), job.is_some());
+        match (&end, &failure, job) {
+            (_, Some(why), _) => {
+                let pause = self.back_off(group, None).as_secs_f32().ceil();
+                tracing::warn!("{name} did not start on {worker}: {why}. Next try in {pause} s");
+            }
+            (End::NotRegistered(error), ..) => {
+                self.back_off(group, error.retry_after);
+                self.complain(error);
+            }
+            (End::Lost(why), _, job) => {
+                self.back_off(group, None);
+                let job = job.map(|job| format!(" with {}", title(job))).unwrap_or_default();
+                tracing::warn!("{name} on {worker} is given up{job}: {}", line(why));
+            }
+            (.., Some(job)) => {
+                self.succeeded(group);
+                tracing::info!(
+                    "{} on {worker}: {}",
+                    title(job),
+                    job.result.map_or("its result is not known", JobResult::word)
+                );
+            }
+            (End::Exited(_, took), ..) if !runner.is_dismissed.get() => {
+                self.succeeded(group);
+                // One that exits at once, again and again, must not keep the pool busy.
+                sleep(AGAIN.saturating_sub(*took)).await;
+                tracing::info!("{name} on {worker} has ended. It said: {}", runner.last_words());
+            }
+            _ => tracing::info!("{name} on {worker} is not needed"),
+        }
+        self.describe(lease, &known).await;
+        if failure.is_some() {
+            runner.is_dismissed.set(true);
+            sleep(KEPT).await;
+        }
+        let outcome = if failure.is_some() { JobOutcome::Failure } else { JobOutcome::Success };
+        // A job's own status says nothing of the worker, which the pool's `faults.exit_codes` would take it for.
+        let status = status.filter(|_| job.is_none_or(|job| job.id.is_empty()) && !runner.is_dismissed.get());
+        while let Err(WorkerReturnError::Unfinished { .. }) =
+            self.client.begin_return_of(lease.key(), outcome, status).await
+        {
+            sleep(AGAIN).await;
+        }
+        self.client.let_go(lease);
+        runner.stage.set(Stage::Returned);
+        self.changed.notify_one();
+    }
+
+    async fn learn_outcome(&self, runner: &Runner, status: Option<u8>) {
+        // Of a runner that has died the server learns only after minutes.
+        let until = Instant::now() + if status == Some(0) { RESULT } else { Duration::ZERO };
+        while runner.job().is_none_or(|job| job.result.is_none()) {
+            match self.source.outcome(&runner.known(), status).await {
+                Ok(Some(job)) => self.note_job(runner, job),
+                Ok(None) => {
+                    runner.registration.borrow_mut().job = None;
+                    return;
+                }
+                Err(error) => self.complain(&error),
+            }
+            if Instant::now() >= until {
+                break;
+            }
+            if runner.job().is_none_or(|job| job.result.is_none()) {
+                let _ = timeout(AGAIN, runner.news.notified()).await;
+            }
+        }
+        if let Some(job) = runner.registration.borrow_mut().job.as_mut().filter(|_| status != Some(0)) {
+            job.result.get_or_insert(JobResult::Failed);
+        }
+    }
+
+    /// For as long as it takes: the server may be away, or take a dead runner for busy.
+    async fn unregister(&self, runner: &Runner) {
+        for failures in 1.. {
+            let Err(error) = self.source.unregister(&runner.known()).await else { return };
+            if failures == 1 {
+                self.complain(&error);
+            }
+            sleep(pause(failures).max(error.retry_after.unwrap_or_default())).await;
+        }
+    }
+}
+
+async fn read(runner: &Runner, execution: &Execution) -> End {
+    let mut attachment = execution.attach();
+    while let Some(output) = attachment.next().await {
+        match output {
+            Ok(Output::Stdout(data) | Output::Stderr(data)) => {
+                let mut tail = runner.tail.borrow_mut();
+                tail.extend(data);
+                let cut = tail.len().saturating_sub(TAIL);
+                tail.drain(..cut);
+            }
+            Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return End::NotStarted(exit.failure),
+            Ok(Output::Exit(exit)) => {
+                let took = exit.took.and_then(|took| took.try_into().ok()).unwrap_or_default();
+                return End::Exited(run::status(&exit), took);
+            }
+            Ok(Output::Dropped(_)) => {}
+            // The job goes on without its agent.
+            Err(error) if is_away(&error) => sleep(AGAIN).await,
+            Err(error) => return End::Lost(error.message().to_owned()),
+        }
+    }
+    End::Lost("its output has ended without an exit status".to_owned())
+}
+
+fn is_away(error: &remuda_client::Error) -> bool {
+    !error.said_by_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
+}
+
+/// What the id of a job in the cluster can have of its name.
+fn name_of(job: &Job) -> Option<JobId> {
+    let name = job.name.split(|letter: char| letter.is_control()).collect::<Vec<_>>().join(" ");
+    name[..name.floor_char_boundary(128)].trim().parse().ok()
+}
+
+/// A job in a line of the log.
+fn title(job: &Job) -> String {
+    let of = crate::jobs::origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
+    let name = if job.name.is_empty() { "a job" } else { &job.name };
+    line(&format!("{name}{}", of.unwrap_or_default())).into_owned()
+}

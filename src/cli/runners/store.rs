@@ -1,0 +1,100 @@
+//! The engine's state folder: a file for each runner, by which the next start takes it over.
+//!
+//! ```text
+//!   lock            held by the one engine that has the folder
+//!   EPOCH.json      a runner: its lease, its name, its job. No credential of the CI server
+//!   NAME.note       what a source wants to find again
+//! ```
+//!
+//! Never here: what becomes of a runner that is found.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use remuda_client::LeaseKey;
+use remuda_daemon::atomic_file::Durability;
+use remuda_daemon::files;
+use serde::{Deserialize, Serialize};
+
+use super::source::Registration;
+use crate::failure::Failure;
+use crate::lease_file::{self, Content};
+use crate::whole_file;
+
+#[derive(Debug)]
+pub(super) struct Store {
+    folder: PathBuf,
+    _lock: File,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Kept {
+    lease: Content,
+    runner: Registration,
+}
+
+impl Store {
+    /// That which was named, or else one for engines of this identity.
+    pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
+        let folder = match named {
+            Some(named) => named.to_owned(),
+            None => {
+                lease_file::folder()?.with_file_name("runners").join(&blake3::hash(identity.as_bytes()).to_hex()[..16])
+            }
+        };
+        let unusable =
+            |error: &dyn std::fmt::Display| Failure::other(format!("cannot use {}: {error}", folder.display()));
+        let lock = files::make_private_folder(&folder).and_then(|()| File::create(folder.join("lock")));
+        let lock = lock.map_err(|error| unusable(&error))?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Self { folder, _lock: lock }),
+            Err(fs::TryLockError::WouldBlock) => Err(Failure::other(format!(
+                "another `remuda runners` has {}: stop that, or give this one a --state-dir of its own",
+                folder.display()
+            ))),
+            Err(error) => Err(unusable(&error)),
+        }
+    }
+
+    /// The runners of the last start, the oldest first: a worker's newer lease must replace its older one.
+    pub(super) fn load(&self) -> Vec<(LeaseKey, Registration)> {
+        let read = |path: &Path| {
+            let kept: Kept = serde_json::from_str(&files::read(path).ok()?).ok()?;
+            Some((kept.lease.key(path).ok()?, kept.runner))
+        };
+        let paths = fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut found = Vec::new();
+        for path in paths.filter(|path| path.extension().is_some_and(|end| end == "json")) {
+            match read(&path) {
+                Some(runner) => found.push(runner),
+                None => tracing::warn!("{} is no file of a runner, and is left alone", path.display()),
+            }
+        }
+        found.sort_by_key(|(key, _)| key.epoch);
+        found
+    }
+
+    pub(super) fn save(&self, key: &LeaseKey, runner: &Registration) -> Result<(), Failure> {
+        let text = serde_json::to_string_pretty(&Kept { lease: Content::of(key), runner: runner.clone() });
+        whole_file::write(&self.file_of(key), &text.unwrap_or_default(), 0o600, Durability::Content)
+    }
+
+    /// A file that stays is found by the next start, which then finds its lease ended.
+    pub(super) fn remove(&self, key: &LeaseKey) {
+        let _ = fs::remove_file(self.file_of(key));
+    }
+
+    fn file_of(&self, key: &LeaseKey) -> PathBuf {
+        self.folder.join(format!("{}.json", key.epoch))
+    }
+
+    /// What was noted under this name; empty if nothing.
+    pub(super) fn noted(&self, name: &str) -> String {
+        fs::read_to_string(self.folder.join(name).with_extension("note")).unwrap_or_default()
+    }
+
+    /// A note only saves time, so one that cannot be written is no error.
+    pub(super) fn note(&self, name: &str, text: &str) {
+        let _ = whole_file::write(&self.folder.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
+    }
+}

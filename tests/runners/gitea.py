@@ -1,0 +1,134 @@
+"""A real Gitea in a folder of its own, on loopback."""
+
+import base64
+import json
+import os
+import shutil
+import subprocess
+
+from farm import STAND_INS, TOOLS, answers, fetch, until
+
+SETTINGS = """
+WORK_PATH = {folder}
+[server]
+HTTP_ADDR = {host}
+HTTP_PORT = {port}
+ROOT_URL = {url}/
+USE_SUB_URL_PATH = true
+LOCAL_ROOT_URL = {url}/
+DISABLE_SSH = true
+OFFLINE_MODE = true
+[database]
+DB_TYPE = sqlite3
+PATH = {folder}/gitea.db
+SQLITE_JOURNAL_MODE = WAL
+SQLITE_TIMEOUT = 10000
+[api]
+MAX_RESPONSE_ITEMS = 4
+[security]
+INSTALL_LOCK = true
+[service]
+DISABLE_REGISTRATION = true
+[actions]
+DEFAULT_ACTIONS_URL = self
+ZOMBIE_TASK_TIMEOUT = {zombies}
+[repository.release]
+FILE_MAX_SIZE = 512
+[attachment]
+MAX_SIZE = 512
+[cron.stop_zombie_tasks]
+SCHEDULE = @every 2s
+[cron.update_checker]
+ENABLED = false
+"""
+
+
+class Gitea:
+    def __init__(self, folder, port, below="", zombies="10m", host="127.0.0.1"):
+        self.folder, self.url, self.process = folder, f"http://{host}:{port}{below}", None
+        self.software = folder / "software"
+        self.software.mkdir(parents=True)
+        for program in [STAND_INS / "gitea-runner", TOOLS / "gitea/bin/act"]:
+            shutil.copy(program, self.software)
+        (folder / "app.ini").write_text(
+            SETTINGS.format(folder=folder, host=host, port=port, url=self.url, zombies=zombies)
+        )
+        # It refuses root.
+        other = ["unshare", "--map-user=65534", "--map-group=65534"] if os.geteuid() == 0 else []
+        self.words = [*other, "env", f"HOME={folder}", TOOLS / "gitea/bin/gitea", "--config", folder / "app.ini"]
+        self.admin("migrate")
+        self.admin("admin user create --admin --username boss --password not-in-use --email boss@example.com")
+        self.token = self.new_token("all")
+        self.start()
+
+    def admin(self, line):
+        return subprocess.run([*self.words, *line.split()], capture_output=True, text=True, check=True).stdout.strip()
+
+    def new_token(self, scopes):
+        name = os.urandom(4).hex()
+        return self.admin(
+            f"admin user generate-access-token --username boss --token-name {name} --scopes {scopes} --raw"
+        )
+
+    def start(self):
+        with (self.folder / "log.txt").open("a") as log:
+            self.process = subprocess.Popen([*self.words, "web"], stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+        until(lambda: answers(f"{self.url}/api/v1/version"))
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
+
+    def api(self, path, body=None, method=None):
+        return json.loads(
+            fetch(f"{self.url}/api/v1/{path}", body, method, authorization=f"token {self.token}") or "null"
+        )
+
+    def repository(self, name):
+        """Makes it, and its organization; gives its address."""
+        owner, _, own = name.partition("/")
+        if owner != "boss" and not answers(f"{self.url}/api/v1/orgs/{owner}"):
+            self.api("orgs", {"username": owner})
+        self.api("user/repos" if owner == "boss" else f"orgs/{owner}/repos", {"name": own, "auto_init": True})
+        return f"{self.url}/{name}"
+
+    def push(self, repository, **jobs):
+        """Commits a workflow, which cancels the jobs of the last. A job is the line of its one step, or all that it has."""
+        plain = {name: {"run": job} if isinstance(job, str) else job for name, job in jobs.items()}
+        jobs = {name: {"runs-on": "remuda", "steps": [{"run": job.pop("run")}], **job} for name, job in plain.items()}
+        text = json.dumps({"name": os.urandom(4).hex(), "on": "push", "jobs": jobs}, indent=2, ensure_ascii=False)
+        path, body = (
+            f"repos/{repository}/contents/.gitea/workflows/ci.yml",
+            {"content": base64.b64encode(text.encode()).decode()},
+        )
+        before, known = len(self.listed(repository)), answers(f"{self.url}/api/v1/{path}")
+        self.api(path, body | ({"sha": json.loads(known)["sha"]} if known else {}), "PUT" if known else "POST")
+        until(lambda: len(self.listed(repository)) > before)
+
+    def listed(self, repository):
+        pages = (self.api(f"repos/{repository}/actions/jobs?limit=4&page={page}")["jobs"] for page in range(1, 99))
+        return [job for page in iter(pages.__next__, []) for job in page]
+
+    def jobs(self, repository):
+        """Each one's name, and its result or else its status."""
+        return [(job["name"], job.get("conclusion", job["status"])) for job in self.listed(repository)]
+
+    def ends(self, repository, *wanted, seconds=90):
+        until(lambda: not {state for _, state in self.jobs(repository)} & {"queued", "waiting", "in_progress"}, seconds)
+        jobs = self.jobs(repository)
+        assert sorted(jobs) == sorted(wanted), "\n".join(self.output(repository, at)[-4000:] for at in range(len(jobs)))
+
+    def output(self, repository, at=-1):
+        url = f"{self.url}/api/v1/repos/{repository}/actions/jobs/{self.listed(repository)[at]['id']}/logs"
+        try:
+            return fetch(url, authorization=f"token {self.token}")
+        except OSError:
+            return ""
+
+    def runners(self):
+        return self.api("admin/actions/runners")["runners"]
+
+    def engine(self, farm, url, *more, token=None):
+        # As editors on Windows save it.
+        file = farm.file("gitea-token", f"\ufeff{token or self.token}\r\n")
+        return farm.runners("gitea", url, "--gitea-token-file", file, "--software", self.software, *more)

@@ -1,0 +1,179 @@
+"""The contract with Buildkite's Stacks API, against a server that is written from its client library."""
+
+import json
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from farm import STAND_INS, until
+
+TOKEN = "bkct_cluster"
+AGENT = STAND_INS / "buildkite-agent"
+
+
+class Buildkite(ThreadingHTTPServer):
+    def __init__(self, port):
+        super().__init__(("127.0.0.1", port), Handler)
+        self.url, self.lock = f"http://127.0.0.1:{port}/v3", threading.Lock()
+        self.stacks, self.jobs, self.token, self.paused, self.polls = {}, {}, TOKEN, False, 0
+
+    def add(self, name, *rules, status=0, **more):
+        listed = {
+            "id": f"id-{name}",
+            "priority": 0,
+            "agent_query_rules": ["queue=linux", *rules],
+            "step": {"key": name},
+        }
+        listed |= {"pipeline": {"slug": "shop"}, "build": {"number": 7, "branch": "fix/ü"}}
+        self.jobs[listed["id"]] = {"listed": listed, "state": "scheduled", "status": status, "agents": [], **more}
+        return self.jobs[listed["id"]]
+
+    def answer(self, method, path, query, body):  # noqa: PLR0911
+        match method, path:
+            case "POST", ["stacks", "register"] if body.keys() == {"key", "type", "queue_key", "metadata"}:
+                self.stacks[body["key"]] = body
+                return body
+            case "POST", ["stand-in"]:
+                job = self.jobs[body["BUILDKITE_AGENT_ACQUIRE_JOB"]]
+                assert job["state"] == "reserved"
+                job["agents"].append(body)
+                job["state"] = job.get("then", "finished")
+                return job["status"]
+            case _, ["stacks", stack, *_] if stack not in self.stacks:
+                return None
+            case "POST", ["stacks", stack, "deregister"]:
+                return self.stacks.pop(stack)
+            case "GET", ["stacks", _, "scheduled-jobs"] if query["queue_key"] == ["linux"]:
+                self.polls += 1
+                jobs = [job["listed"] for job in self.jobs.values() if job["state"] == "scheduled"]
+                at = int(query.get("after", [0])[0])
+                page = {"has_next_page": at + 2 < len(jobs), "end_cursor": str(at + 2)}
+                return {"jobs": jobs[at : at + 2], "cluster_queue": {"paused": self.paused}, "page_info": page}
+            case "PUT", ["stacks", _, "scheduled-jobs", "batch-reserve"]:
+                [job] = [self.jobs[one] for one in body["job_uuids"]]
+                is_free = job["state"] == "scheduled" and "taken" not in job
+                job["state"] = "reserved" if is_free else "running"
+                return {
+                    "reserved": body["job_uuids"] if is_free else [],
+                    "not_reserved": [] if is_free else body["job_uuids"],
+                }
+            case "POST", ["stacks", _, "jobs", "get-states"]:
+                return {"states": {one: self.jobs[one]["state"] for one in body["job_uuids"]}}
+            case "POST", ["stacks", _, "jobs", job, "finish"]:
+                self.jobs[job] |= {"state": "finished", **body}
+                return {}
+        return None
+
+    def polled(self):
+        """Waits until the engine has had a whole list that was made from now on."""
+        before = self.polls
+        until(lambda: self.polls >= before + 2)
+
+
+class Handler(BaseHTTPRequestHandler):
+    def answer(self):
+        url, body = urlsplit(self.path), json.loads(self.rfile.read(int(self.headers["content-length"] or 0)) or "null")
+        status, answer = 401, {"message": f"not known: {self.headers['authorization']}"}
+        if self.headers["authorization"] == f"Token {self.server.token}":
+            with self.server.lock:
+                answer = self.server.answer(self.command, url.path.split("/")[2:], parse_qs(url.query), body)
+            status = 404 if answer is None else 200
+        text = json.dumps(answer).encode()
+        self.send_response(status)
+        self.send_header("content-length", len(text))
+        self.end_headers()
+        self.wfile.write(text)
+
+    do_GET = do_POST = do_PUT = answer  # noqa: N815
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def buildkite(farm):
+    with Buildkite(next(farm.ports)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield server
+        server.shutdown()
+
+
+def engine(farm, buildkite, *more):
+    words = ["--queue", "linux", "--url", buildkite.url, "--buildkite-token-file", farm.file("token", TOKEN + "\n")]
+    return farm.runners("buildkite", *words, "--software", AGENT, *more)
+
+
+def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
+    """buildkite/agent-stack-k8s#154 and #263: the queue is among the agent's tags, and a job need not ask for all of them."""
+    other = buildkite.add("windows", "os=windows")
+    green, red = buildkite.add("green", "os=linux"), buildkite.add("red", "arch=*", status=3)
+    cancelled, taken = buildkite.add("cancelled", status=27, then="canceled"), buildkite.add("taken", taken=True)
+    started = engine(farm, buildkite, "--tags", "os=linux,arch=x86")
+    until(lambda: all(job["agents"] for job in [green, red, cancelled]) and taken["state"] == "running")
+    buildkite.polled()
+    farm.settles()
+    assert [len(job["agents"]) for job in [other, green, red, cancelled, taken]] == [0, 1, 1, 1, 0]
+    named = [job for job in farm.jobs(pipeline="shop", run="7") if not job[0].startswith("w-")]
+    assert named == [("cancelled", "stopped"), ("green", "succeeded"), ("red", "failed")]
+    assert len(farm.jobs()) == 4, "a job that another has taken costs one lease"
+    [agent] = green["agents"]
+    assert agent["BUILDKITE_AGENT_TAGS"] == "arch=x86,os=linux,queue=linux"
+    assert agent["words"][:3] == ["start", "--reflect-exit-status", "--build-path"]
+    farm.keeps_no(TOKEN)
+    started.stop()
+    assert not buildkite.stacks
+
+
+@pytest.mark.slow
+def test_a_paused_queue_a_cancelled_build_a_new_token_and_a_forgotten_stack(farm, buildkite):
+    """buildkite/agent-stack-k8s#382 and #302."""
+    farm.run("worker", "cordon", "w-1", "w-2")
+    buildkite.paused, jobs = True, [buildkite.add(f"step-{number}") for number in range(10)]
+    started = engine(farm, buildkite, "--max", "2").says("ready")
+    buildkite.polled()
+    assert not farm.live()
+    buildkite.paused, jobs[7]["listed"]["priority"] = False, 5
+    until(lambda: farm.live() == [("step-0", "waiting"), ("step-7", "waiting")])
+    for job in jobs:
+        job["state"] = "canceled"
+    until(lambda: not farm.live())
+    farm.run("worker", "uncordon", "w-1", "w-2")
+    buildkite.token, buildkite.stacks = "bkct_new", {}
+    started.says("401 Unauthorized: not known: Token ..")
+    farm.file("token", "bkct_new")
+    last = buildkite.add("last")
+    until(lambda: last["agents"])
+    farm.settles()
+    assert farm.jobs() == [("last", "succeeded")]
+
+
+@pytest.mark.slow
+def test_a_job_whose_pipeline_is_blocked_is_told_why(farm, buildkite):
+    farm.run("pool", "update", "default", "--set", "faults.job_key_workers=1")
+    farm.fails("run", "--job-label", "job-key=dirty", "--wait-clean", "--", "sh", "-c", "echo broken > $REMUDA_OUTCOME")
+    job = buildkite.add("build")
+    engine(farm, buildkite, "--job-label", "job-key=dirty")
+    until(lambda: job["state"] == "finished")
+    assert (job["exit_status"], job["agents"], "dirty" in job["detail"]) == (-1, [], True)
+
+
+def test_a_server_with_a_ca_of_its_own(farm):
+    """cloudbase/garm#381."""
+    farm.run("cert", "ca", "--dir", farm.folder / "tls")
+    farm.run("cert", "replica", "localhost", "--dir", farm.folder / "tls")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*(next((farm.folder / "tls").glob(name)) for name in ["localhost.pem", "localhost*key*"]))
+    with Buildkite(port := next(farm.ports)) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            words = ["buildkite", "--queue", "linux", "--url", f"localhost:{port}/v3"]
+            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN).says("add its CA to the system's").kill()
+            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN, SSL_CERT_FILE=str(farm.folder / "tls/ca.pem")).says(
+                "ready"
+            ).stop()
+        finally:
+            server.shutdown()

@@ -1,0 +1,226 @@
+"""Workflows of a real Gitea on leased workers. Its lists have pages of four, so that all of them are read in several."""
+
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from farm import fetch, until
+
+WAITS = 'echo begun; until [ -e "$HOME/go" ]; do sleep 0.1; done; echo ended'
+
+
+def go(farm, job):
+    # The lease may end before this command does.
+    farm.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
+
+
+def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new_gitea):
+    gitea = new_gitea(farm, below="/git")
+    url, admin = gitea.repository("boss/app"), f"127.0.0.1:{next(farm.ports)}"
+    token = gitea.new_token("write:repository")
+    engine = gitea.engine(farm, f"{url}.git/", "--labels", "linux, remuda", "--admin", admin, token=token).says("ready")
+    gitea.push(
+        "boss/app",
+        build={"run": "setsid sleep 600 >/dev/null 2>&1 &", "strategy": {"matrix": {"n": [1, 2, 3]}}},
+        lint={"run": "false", "runs-on": ["remuda", "linux"]},
+        deploy={
+            "run": "env; cat /proc/*/cmdline; grep -o '\"token[^,}]*' ~/runner/.runner",
+            "name": "Déploy it",
+            "needs": "build",
+        },
+        never={"run": "true", "needs": "lint"},
+    )
+    builds = [f"build ({n})" for n in [1, 2, 3]]
+    green = [(name, "success") for name in [*builds, "Déploy it"]]
+    gitea.ends("boss/app", *green, ("lint", "failure"), ("never", "skipped"))
+    farm.settles()
+    assert farm.jobs(repository="boss.app") == sorted([(name, "succeeded") for name, _ in green] + [("lint", "failed")])
+    assert re.search(r"^lint +failed +default/w-\d .* boss\.app$", farm.run("jobs"), re.MULTILINE)
+    assert farm.run("jobs", "Déploy it").startswith("Déploy it succeeded")
+    assert {one["outcome"] for one in farm.ask("returns", "list")["returns"] if "outcome" in one} == {
+        "JOB_OUTCOME_SUCCESS"
+    }
+    assert not gitea.runners()
+    assert 'remuda_runners_ended_total{result="job"} 5' in fetch(f"http://{admin}/metrics")
+    assert fetch(f"http://{admin}/readyz")
+
+    seen = gitea.output("boss/app", [name for name, _ in gitea.jobs("boss/app")].index("Déploy it"))
+    own = re.findall(r'"token":"(\w+)"', seen)[-1]
+    registration = gitea.api("repos/boss/app/actions/runners/registration-token", {})["token"]
+    assert [seen.count(secret) for secret in [own, token, registration]] == [1, 0, 0]
+    farm.keeps_no(own, token, registration)
+
+    gitea.push("boss/app", other={"run": "true", "runs-on": "ubuntu-latest"})
+    engine.says("other is left to other runners: it runs on ubuntu-latest, and --labels has linux, remuda")
+    assert not farm.live()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
+def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm, new_gitea):
+    farm = new_farm(workers=1)
+    gitea = new_gitea(farm)
+    gitea.repository("web/shop"), gitea.repository("web/blog")
+    token = gitea.new_token("write:repository,write:organization")
+    gitea.engine(farm, f"{gitea.url}/web", token=token).says("ready")
+    gitea.push("web/shop", first='touch ~/.cache/warm; echo "exit 9" > "$REMUDA_FOLDER/gitea-runner"')
+    gitea.ends("web/shop", ("first", "success"))
+    gitea.push("web/blog", other="test ! -e ~/.cache/warm")
+    gitea.push("web/shop", second="test -e ~/.cache/warm")
+    gitea.ends("web/blog", ("other", "success"))
+    gitea.ends("web/shop", ("first", "success"), ("second", "success"))
+    farm.settles()
+
+
+def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm, new_gitea):
+    farm = new_farm(replicas=3, workers=1)
+    gitea = new_gitea(farm)
+    gitea.repository("boss/app")
+    engine = gitea.engine(farm, gitea.url)
+    gitea.push("boss/app", long=WAITS, after={"run": "true", "needs": "long"})
+    engine.says("long of boss.app runs on default/w-1")
+    status, said = farm.fails("runners", "gitea", gitea.url, GITEA_TOKEN=gitea.token)
+    assert (status, "another `remuda runners` has" in said) == (1, True)
+    engine.kill()
+    farm.kill(farm.ask("cluster", "status")["leaderId"])
+    os.kill(farm.children("agent")[0]["pid"], signal.SIGKILL)
+    gitea.close()
+    engine = gitea.engine(farm, gitea.url).says("Connection refused")
+    gitea.start()
+    engine.says("ready").stop()
+    engine.says("left running: 1 runner")
+    gitea.engine(farm, gitea.url)
+    go(farm, "long")
+    gitea.ends("boss/app", ("long", "success"), ("after", "success"))
+    assert re.search("begun\n.*ended\n", gitea.output("boss/app", 0))
+    farm.settles()
+    assert (farm.jobs(), gitea.runners()) == ([("after", "succeeded"), ("long", "succeeded")], [])
+
+
+def test_cancelled_jobs_keep_no_worker_and_no_place_in_the_queue(new_farm, new_gitea):
+    """actions/actions-runner-controller#4091, buildkite/agent-stack-k8s#392, ChristopherHX/github-act-runner#60."""
+    farm = new_farm(workers=1)
+    gitea = new_gitea(farm)
+    gitea.engine(farm, gitea.repository("boss/app"), "--idle-timeout", "1s")
+    gitea.push("boss/app", runs=WAITS, waits=WAITS)
+    until(
+        lambda: (
+            sorted(state for _, state in farm.live()) == ["running", "waiting"] and farm.jobs(run="1", branch="main")
+        )
+    )
+    first = until(lambda: [name for name, state in gitea.jobs("boss/app") if state == "in_progress"])[0]
+    until(lambda: "begun" in gitea.output("boss/app", ["runs", "waits"].index(first)))
+    gitea.push("boss/app", elsewhere={"run": "true", "runs-on": "other"})
+    farm.settles()
+    assert ((first, "stopped") in farm.jobs(), gitea.runners()) == (True, [])
+
+
+@pytest.mark.slow
+def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm, new_gitea):
+    """actions/runner#1364, github-aws-runners/terraform-aws-github-runner#3013."""
+    farm = new_farm(workers=0)
+    gitea, agent = new_gitea(farm, zombies="8s"), farm.agent("gone")
+    engine = gitea.engine(farm, gitea.repository("boss/app"))
+    gitea.push("boss/app", doomed=WAITS)
+    engine.says("doomed of boss.app runs on default/gone")
+    agent.kill()
+    # The job ends with its supervisor, as with its host.
+    ours = [
+        int(words.parent.name)
+        for words in Path("/proc").glob("[0-9]*/cmdline")
+        if supervises(words, farm.folder / "gone")
+    ]
+    assert ours
+    for pid in ours:
+        os.kill(pid, signal.SIGKILL)
+    farm.agent("other")
+    gitea.ends("boss/app", ("doomed", "failure"))
+    gitea.push("boss/app", next="true")
+    gitea.ends("boss/app", ("doomed", "failure"), ("next", "success"))
+    engine.says("is given up with doomed of boss.app: its host does not answer")
+    until(lambda: not farm.live() and not gitea.runners())
+    farm.agent("gone")
+    farm.settles()
+
+
+def supervises(words, state):
+    try:
+        return all(word in words.read_text(errors="replace") for word in ["__supervise", f"{state}/"])
+    except OSError:
+        return False
+
+
+@pytest.mark.slow
+def test_idle_runners_take_jobs_and_leave_nothing_behind(farm, gitea):
+    """actions/runner#1406, go-gitea/gitea#33750."""
+    gitea.repository("boss/app")
+    engine = gitea.engine(farm, f"{gitea.url}/boss", "--min-idle", "1", "--on-stop", "finish", "--idle-timeout", "1s")
+    first = until(lambda: [runner["name"] for runner in gitea.runners() if runner["status"] != "offline"])[0]
+    drained = first.rpartition("-")[0]
+    farm.run("worker", "drain", drained, "--deadline", "1h")
+    until(lambda: [runner["name"].startswith(drained) for runner in gitea.runners()] == [False])
+    farm.run("worker", "uncordon", drained)
+    gitea.push("boss/app", short="true", long=WAITS)
+    engine.says("long of boss.app runs on").says("short of boss.app on")
+    engine.process.terminate()
+    engine.says("stopping after 1 job")
+    until(lambda: len(gitea.runners()) == 1)
+    go(farm, "long")
+    assert engine.process.wait(60) == 0
+    gitea.ends("boss/app", ("short", "success"), ("long", "success"))
+    farm.settles()
+    assert not gitea.runners()
+
+
+@pytest.mark.slow
+def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worker(new_farm, new_gitea):
+    """actions/actions-runner-controller#4199."""
+    farm = new_farm(workers=2)
+    gitea = new_gitea(farm)
+    (gitea.software / "gitea-runner").rename(gitea.software / "real")
+    picky = '#!/bin/sh\n[ "${REMUDA_WORKER##*/}" = w-2 ] || { echo "no ICU here"; exit 1; }\nexec "${0%/*}/real" "$@"\n'
+    (gitea.software / "gitea-runner-1.0-linux-amd64").write_text(picky)
+    (gitea.software / "gitea-runner-1.0-linux-amd64").chmod(0o755)
+    (gitea.software / "gitea-runner-1.0-linux-amd64.sha256").write_text("")
+    farm.run("worker", "cordon", "w-2")
+    engine = gitea.engine(farm, gitea.repository("boss/app"))
+    gitea.push("boss/app", build="true")
+    engine.says("did not start on default/w-1: it ended with status 1, and said: no ICU here")
+    farm.run("worker", "uncordon", "w-2")
+    gitea.ends("boss/app", ("build", "success"))
+    farm.settles()
+    assert (farm.jobs(**{"job-result": "succeeded"}), gitea.runners()) == ([("build", "succeeded")], [])
+
+
+def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm, gitea):
+    url, good = gitea.repository("boss/app"), {"GITEA_TOKEN": gitea.token}
+    download = farm.file("gitea-runner", "")
+    for words, environment, wanted in [
+        ([url], {"GITEA_TOKEN": "a1" * 20}, "401"),
+        ([url], {"GITEA_TOKEN": gitea.new_token("read:repository")}, "may write `repository`"),
+        ([url, "--token-file", download], {}, "--gitea-token-file"),
+        ([url, "--gitea-token-file", gitea.token], {}, "--gitea-token-file: No such file"),
+        ([f"{gitea.url}/boss/nothing"], good, "404"),
+        ([f"{url}/actions/runs/1"], good, "is no Gitea"),
+        (["http://git.invalid/boss"], good, "--insecure"),
+        ([url.replace("//", f"//boss:{gitea.token}@")], good, "no password"),
+        ([url, "--software", download], good, "chmod +x"),
+        ([url, "--software", farm.folder / "dev"], good, "has no gitea-runner"),
+        ([url, "--selector", "a b c"], good, "--selector"),
+        ([url, "--labels", ""], good, "--labels"),
+    ]:
+        status, said = farm.fails("runners", "gitea", *words, **environment)
+        assert (status, wanted in said, gitea.token in said or "a1a1" in said) == (2, True, False), said
+
+    status, said = farm.fails("runners", "check", "gitea", url, "--software", gitea.software, **good)
+    assert (status, re.findall(r"^ok +(server|runner|network) ", said, re.MULTILINE)) == (
+        0,
+        ["server", "runner", "network"],
+    ), said
+    assert re.search(r"missing +fresh root .*\n +-> remuda pool update default --set root.from=host", said)
+    status, said = farm.fails("runners", "check", "gitea", url, **good)
+    assert (status, "FAILED   runner      the worker has no gitea-runner" in said) == (10, True), said
+    farm.settles()
+    assert not gitea.runners()
