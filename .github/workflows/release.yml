@@ -12,7 +12,6 @@ jobs:
   release:
     # The oldest C library on which the packages are to run.
     runs-on: ubuntu-22.04
-    timeout-minutes: 170
     defaults:
       run:
         shell: bash

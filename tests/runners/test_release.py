@@ -1,4 +1,4 @@
-"""The project's own `release.yml`, as it is committed, on Gitea and in a fresh root: once cold, and once with the caches of that."""
+"""The project's own `release.yml`, as it is committed, on Gitea and in a fresh root: cold, then with its caches."""
 
 import hashlib
 import json
@@ -15,9 +15,9 @@ import pytest
 from farm import until
 
 CLONE = Path(__file__).parents[2]
-# No registry of images is asked: the image's Debian is made here.
+# No registry of images is asked: the image's Debian is made here, without device files, which a fresh root cannot make.
 PREPARE = """apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends \
-docker.io iptables sudo jq debootstrap python3-venv && debootstrap --variant=minbase bookworm /tmp/debian \
+docker.io iptables sudo jq debootstrap python3-venv && container=lxc debootstrap --variant=minbase bookworm /tmp/debian \
 && tar -C /tmp/debian -cf /opt/debian.tar ."""
 START = """dockerd >/var/log/dockerd.log 2>&1 & until docker info >/dev/null 2>&1; do sleep .1; done
 docker import /opt/debian.tar localhost/debian"""
