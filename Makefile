@@ -2,7 +2,7 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: demo operate test dirt clusters upgrades console fuzz guided mutants survivors hours speed projects jobs roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
+.PHONY: demo operate test dirt clusters upgrades console runners release-test fuzz guided mutants survivors hours speed projects jobs roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
 
 ## The main job: three replicas, four workers, a leader killed in the middle of a return.
 demo: deps
@@ -51,6 +51,20 @@ console:
 	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
 	REMUDA_CONSOLE_SECONDS=$(SECONDS) REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" \
 	  tests/console/$(if $(SHOTS),shots "$$(realpath -m "$(SHOTS)")",test)
+
+## The jobs of a real Gitea and of stand-ins for other CI systems; `make test` has most of these tests. Then how soon a job starts.
+runners:
+	.ci/deps check
+	.ci/deps deployments
+	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -n 4 -m 'not release'
+	PYTHONPATH=tests/console python3 -B tests/runners/latency.py "$(TARGET)/debug/remuda"
+
+## The committed .github/workflows/release.yml on Gitea, through `remuda runners` and in a fresh root. As root.
+release-test:
+	.ci/deps check
+	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -m release --capture no
 
 ## Spoilt receipts against the registry, and folders that are changed while they are walked: SECONDS of each, ten minutes
 ## unless said otherwise, from SEED on. `make test` has a sample of both.

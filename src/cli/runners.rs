@@ -32,6 +32,7 @@ use std::collections::HashMap;
 
 use remuda_client::{Acquire, Client};
 use remuda_wire::convert::Violations;
+use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use tokio_util::sync::CancellationToken;
 
@@ -106,6 +107,10 @@ async fn serve(
     let spec = spec_of(&client, &settings.pool).await?;
     if only_check {
         return crate::interruptible(check::check(&client, &source, &settings, &spec)).await;
+    }
+    let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
+    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_here(&url)) {
+        tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK);
     }
     let stop = CancellationToken::new();
     daemon::stop_at_signals(&stop)?;

@@ -1,5 +1,7 @@
 """Any runner that does one job and exits, as GitLab's `run-single` does."""
 
+import pytest
+
 from farm import until
 
 # It waits for a job; at QUIT it leaves, unless it has one.
@@ -7,7 +9,8 @@ RUNNER = """trap 'quit=1' QUIT; echo "$RUNNER_NAME has $GIVEN"
 until [ -s job ]; do [ -z "$quit" ] || exit 0; sleep 0.1; done; exit $(cat job)"""
 
 
-def test_so_many_runners_wait_and_each_lease_has_one_job(farm):
+def test_so_many_runners_wait_and_each_lease_has_one_job(new_farm):
+    farm = new_farm("--secure")
     words = ["command", "--count", "2", "--stop-signal", "quit", "--env", "GIVEN", "--", "sh", "-c", RUNNER]
     engine = farm.runners(*words, GIVEN="this")
 
@@ -33,10 +36,31 @@ def test_so_many_runners_wait_and_each_lease_has_one_job(farm):
     assert sorted(state for _, state in farm.jobs()) == ["stopped", "succeeded", "succeeded", "succeeded"]
 
 
-def test_a_program_that_is_not_there_is_tried_ever_more_rarely(farm):
-    engine = farm.runners("command", "--", "gitlab-runner-that-is-not-there").says("Next try in 4 s")
-    assert engine.log.read_text().count("NOT_FOUND") == 3
+@pytest.mark.slow
+def test_a_program_that_is_not_there_is_tried_ever_more_rarely_and_costs_the_pool_no_worker(new_farm):
+    farm = new_farm(workers=1)
+    farm.run("pool", "update", "default", "--set", "faults.worker_jobs=4")
+    engine = farm.runners("command", "--", "gitlab-runner-that-is-not-there").says("Next try in 16 s")
+    assert engine.log.read_text().count("NOT_FOUND") == 5
     engine.stop()
     farm.settles()
+    assert [state for _, state in farm.jobs()] == ["failed"] * 5
     status, said = farm.fails("runners", "check", "command", "--", "gitlab-runner-that-is-not-there")
     assert (status, "the worker has no gitlab-runner-that-is-not-there" in said) == (10, True), said
+
+
+def test_a_job_that_fails_after_the_stop_signal_has_its_status(farm):
+    words = [
+        "--stop-signal",
+        "SIGQUIT",
+        "--on-stop",
+        "finish",
+        "--",
+        "sh",
+        "-c",
+        "trap 'exit 3' QUIT; echo ready; while sleep 0.1; do :; done",
+    ]
+    engine = farm.runners("command", *words)
+    until(lambda: "ready" in farm.fails("logs")[1])
+    engine.stop()
+    assert [job["exitCode"] for job in farm.ask("jobs")["jobs"]] == [3]

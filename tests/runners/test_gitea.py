@@ -194,6 +194,26 @@ def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worke
     assert (farm.jobs(**{"job-result": "succeeded"}), gitea.runners()) == ([("build", "succeeded")], [])
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="its mark is in a cache")
+def test_a_runner_that_misses_its_job_is_replaced(new_farm, new_gitea):
+    """go-gitea/gitea#33492, actions/runner#3478, actions/actions-runner-controller#3420."""
+    farm = new_farm(workers=1)
+    gitea = new_gitea(farm)
+    runner = gitea.software / "gitea-runner"
+    runner.rename(gitea.software / "real")
+    runner.write_text(
+        '#!/bin/sh\nmkdir ~/.cache/was-deaf && echo listening && exec sleep 600\nexec "${0%/*}/real" "$@"\n'
+    )
+    runner.chmod(0o755)
+    engine = gitea.engine(farm, gitea.repository("boss/app"))
+    gitea.push("boss/app", build="true")
+    engine.says("has not taken the job that waits, and is replaced. It said: listening")
+    gitea.ends("boss/app", ("build", "success"))
+    farm.settles()
+    assert not gitea.runners()
+
+
 def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm, gitea):
     url, good = gitea.repository("boss/app"), {"GITEA_TOKEN": gitea.token}
     download = farm.file("gitea-runner", "")
@@ -224,3 +244,18 @@ def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm
     assert (status, "FAILED   runner      the worker has no gitea-runner" in said) == (10, True), said
     farm.settles()
     assert not gitea.runners()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a fresh root needs root")
+@pytest.mark.slow
+def test_a_server_on_loopback_is_out_of_reach_of_an_own_network_and_that_is_said(new_farm, new_gitea):
+    farm = new_farm("--root", "host", workers=1)
+    gitea = new_gitea(farm)
+    url = gitea.repository("boss/app")
+    gitea.engine(farm, url).says("runners will not reach the CI server").stop()
+    status, said = farm.fails("runners", "check", "gitea", url, "--software", gitea.software, GITEA_TOKEN=gitea.token)
+    assert (status, "FAILED   network" in said, "root.network=host" in said) == (10, True, True), said
+    farm.run("pool", "update", "default", "--set", "root.network=host")
+    gitea.engine(farm, url)
+    gitea.push("boss/app", build='test "$(id -u)" = 0 && touch /etc/mine')
+    gitea.ends("boss/app", ("build", "success"), seconds=180)

@@ -70,7 +70,7 @@ def test_a_tag_becomes_a_release(new_farm, new_gitea):
         until(lambda: ("release", "in_progress") in gitea.jobs("boss/remuda"), 900)
         began = time.monotonic()
         gitea.ends("boss/remuda", *[("release", "success")] * (len(compiled) + 1), seconds=3600)
-        compiled.append(gitea.output("boss/remuda").count("Compiling "))
+        compiled.append(gitea.output("boss/remuda").count("Compiling"))
         print(f"{run}: {time.monotonic() - began:.0f} s, {compiled[-1]} crates compiled")
     assert compiled[1] < compiled[0] / 5
 

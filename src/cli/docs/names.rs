@@ -128,7 +128,9 @@ fn every_check_of_the_cluster_is_explained() {
 
 #[test]
 fn every_metric_that_is_named_exists() {
-    let catalogue = remuda_server::metrics::Metrics::catalogue() + &remuda_agent::metrics::Metrics::catalogue();
+    let catalogue = remuda_server::metrics::Metrics::catalogue()
+        + &remuda_agent::metrics::Metrics::catalogue()
+        + &crate::runners::metrics::Metrics::default().text();
     let series: BTreeSet<&str> = catalogue.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let families = catalogue.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<&str> = families.chain(series).collect();

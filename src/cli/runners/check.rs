@@ -16,6 +16,9 @@ const SCRIPT: &str = include_str!("check.sh");
 /// Bytes of its output that are read.
 const BYTES_MAX: usize = 64 << 10;
 
+pub(super) const LOOPBACK: &str = "jobs with a network of their own do not reach the host's loopback: name the server by an \
+                                   address that other machines reach, or set the pool's root.network=host";
+
 /// Something that was looked at.
 struct Finding {
     name: String,
@@ -33,7 +36,8 @@ impl Finding {
         ["server", "runner", "network"].contains(&&*self.name)
     }
 
-    fn remedy(&self, spec: &PoolSpec, pool: &str) -> String {
+    /// `is_here`: the CI server has a loopback address.
+    fn remedy(&self, spec: &PoolSpec, pool: &str, is_here: bool) -> String {
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
         let install =
             if has_root { "install it on the hosts, or by the pool's root.prepare" } else { "install it on the hosts" };
@@ -41,11 +45,7 @@ impl Finding {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
-            "network" if has_root => {
-                "jobs with a network of their own do not reach the host's loopback: name the server by \
-                                      an address that other machines reach, or set root.network=host"
-                    .to_owned()
-            }
+            "network" if has_root && is_here => LOOPBACK.to_owned(),
             "network" => "workers need a way to the server, its CA, and a proxy in --env if there is one".to_owned(),
             "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
             "docker" => {
@@ -79,6 +79,7 @@ pub(super) async fn check(
     let on_worker = look(client, &lease, settings, &program).await;
     client.begin_return(lease.key(), JobOutcome::Success).await?;
     findings.extend(on_worker?);
+    let is_here = program.server.parse().is_ok_and(|url| super::http::is_here(&url));
     let mut lines = vec![format!("As a job on {}:", cells::short(lease.worker().as_str()))];
     for finding in &findings {
         let word = match (finding.is_there, finding.is_vital()) {
@@ -87,7 +88,8 @@ pub(super) async fn check(
             (false, false) => "missing",
         };
         lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.seen));
-        let remedy = Some(finding.remedy(spec, &pool)).filter(|remedy| !finding.is_there && !remedy.is_empty());
+        let remedy =
+            Some(finding.remedy(spec, &pool, is_here)).filter(|remedy| !finding.is_there && !remedy.is_empty());
         lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
     }
     lines.iter().try_for_each(|line| output::line(&remuda_daemon::escape::line(line.trim_end())))?;

@@ -39,8 +39,9 @@ const TICK: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// An idle runner is replaced after this: a job that it got later would have less of `lease.max`, and older software.
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// An idle runner that has not taken a waiting job by then is reported.
-const SLOW: Duration = Duration::from_secs(60);
+/// A runner that has not taken a waiting job by then is replaced. Of two that ask Gitea 1.25 for one job at once, the loser may be
+/// offered no other until a further one is queued; and GitHub's runners are known to miss jobs.
+const SLOW: Duration = Duration::from_secs(30);
 /// At the end, for idle runners to leave, and again for the server to be told.
 const GOODBYE: Duration = Duration::from_secs(10);
 
@@ -55,6 +56,8 @@ pub(super) struct Engine<S> {
     demand: RefCell<Option<Demand>>,
     /// By group: failures in a row, and until when no runner is started.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
+    /// Runners in a row that did not start.
+    pub(super) failed_starts: Cell<u32>,
     stopping: Cell<Option<Instant>>,
     /// Has the next plan made at once.
     pub(super) changed: Notify,
@@ -73,8 +76,8 @@ impl<S: Source> Engine<S> {
         if let Some(address) = settings.args.admin {
             metrics.serve(address).await?;
         }
-        let (runners, demand, paused, stopping, changed) = Default::default();
-        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, stopping, changed })
+        let (runners, demand, paused, failed_starts, stopping, changed) = Default::default();
+        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, failed_starts, stopping, changed })
     }
 
     /// Until it is stopped, or the server refuses it at the start.
@@ -95,7 +98,10 @@ impl<S: Source> Engine<S> {
                 () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_to_stop(),
             }
         }
-        if let Ok(Err(error)) = timeout(GOODBYE, self.source.close(&self.store)).await {
+        // Acquires that were given up are cancelled in the background.
+        let (closed, ()) =
+            tokio::join!(timeout(GOODBYE, self.source.close(&self.store)), sleep(crate::signals::GOODBYE));
+        if let Ok(Err(error)) = closed {
             self.complain(&error);
         }
         if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
@@ -184,10 +190,11 @@ impl<S: Source> Engine<S> {
         if is_over || runner.idle.lasted(is_idle).is_some_and(|time| time > IDLE_MAX) {
             runner.dismiss();
         }
-        if runner.needed.lasted(is_idle && has_work).is_some_and(|time| time > SLOW) {
-            runner.needed.lasted(false);
-            let name = &runner.registration.borrow().name;
-            tracing::warn!("{name} has not taken the job that waits for a minute. It said: {}", runner.last_words());
+        if runner.needed.lasted(is_idle && has_work && runner.stage() == Stage::Started).is_some_and(|time| time > SLOW)
+        {
+            let (name, said) = (&runner.registration.borrow().name, runner.last_words());
+            tracing::warn!("{name} has not taken the job that waits, and is replaced. It said: {said}");
+            runner.dismiss();
         }
     }
 
@@ -205,6 +212,7 @@ impl<S: Source> Engine<S> {
     /// A runner of the group has worked.
     pub(super) fn succeeded(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
+        self.failed_starts.set(0);
     }
 
     /// A job that the last poll may still list waits no more.
@@ -218,6 +226,11 @@ impl<S: Source> Engine<S> {
         self.forget(&job);
         runner.tell(job);
         self.changed.notify_one();
+    }
+
+    /// Whether the server's last word on its jobs is recent.
+    pub(super) fn is_answered(&self) -> bool {
+        self.demand.borrow().is_some()
     }
 
     pub(super) fn complain(&self, error: &ServerError) {

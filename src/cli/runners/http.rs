@@ -233,7 +233,8 @@ fn failed(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerE
     }
 }
 
-fn is_here(url: &Url) -> bool {
+/// Whether an address means the machine that calls it.
+pub(super) fn is_here(url: &Url) -> bool {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     remuda_client::transport_is_private(&format!("http://{host}:{port}"))
 }

@@ -42,10 +42,13 @@ const WAIT: Duration = Duration::from_secs(24 * 3_600);
 const EARLY: Duration = Duration::from_secs(10);
 /// For the server to tell the result of a job whose runner has ended well.
 const RESULT: Duration = Duration::from_secs(30);
-/// For a runner to exit once the server says that its job is over, and for the agent of one that has no job to answer.
+/// For a runner to exit once its job is over or it is dismissed, and for the agent of one that has no job to answer.
 const EXIT: Duration = Duration::from_secs(60);
 /// A worker on which a runner did not start is kept for so long, so that the next try gets another one.
 const KEPT: Duration = Duration::from_secs(3);
+/// Runners in a row that do not start, and count against their workers. With more the software is at fault, and the pool must not
+/// lose one worker after the other over it.
+const BLAMED: u32 = 3;
 /// Between two looks at a lease, and for the first answer of its agent.
 const LOOK: Duration = Duration::from_secs(10);
 /// Between two tries at something that a runner waits for.
@@ -299,6 +302,7 @@ impl<S: Source> Engine<S> {
     async fn look_after(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> End {
         let (mut described, mut is_signalled) = (None, false);
         let [looked, silent, over] = <[Stopwatch; 3]>::default();
+        let has_server = !self.source.program().server.is_empty();
         loop {
             let known = runner.known();
             if described.as_ref() != Some(&known) && self.describe(lease, &known).await {
@@ -335,13 +339,13 @@ impl<S: Source> Engine<S> {
                 }
             }
             let is_over = known.job.as_ref().is_some_and(|job| job.result.is_some());
-            let may_work = known.job.is_some() || self.source.program().server.is_empty();
-            let patience = if may_work { TTL } else { EXIT };
+            let is_known_idle = known.job.is_none() && has_server && self.is_answered();
+            let patience = if is_known_idle { EXIT } else { TTL };
             if silent.lasted(runner.is_silent.get()).is_some_and(|time| is_over || time > patience) {
                 return End::Lost("its host does not answer".to_owned());
             }
-            if over.lasted(is_over).is_some_and(|time| time > EXIT) {
-                return End::Lost("it did not exit after its job".to_owned());
+            if over.lasted(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT) {
+                return End::Lost("it has nothing to do, and does not exit".to_owned());
             }
             let _ = timeout(AGAIN, runner.news.notified()).await;
         }
@@ -365,54 +369,35 @@ impl<S: Source> Engine<S> {
         if has_run {
             self.learn_outcome(runner, status).await;
         }
-        let (known, worker) = (runner.known(), cells::short(lease.worker().as_str()));
-        let (name, group, job) = (&known.name, &known.wanted.group, known.job.as_ref());
-        let failure = match &end {
-            End::NotStarted(why) => Some(line(why).into_owned()),
-            End::Exited(status @ 1.., took) if job.is_none() && *took < EARLY && !runner.is_dismissed.get() => {
-                Some(format!("it ended with status {status}, and said: {}", runner.last_words()))
+        let (mut known, is_dismissed) = (runner.known(), runner.is_dismissed.get());
+        let end = match end {
+            End::Exited(status @ 1.., took) if known.job.is_none() && took < EARLY && !is_dismissed => {
+                End::NotStarted(format!("it ended with status {status}, and said: {}", runner.last_words()))
             }
-            _ => None,
+            // By our signal.
+            End::Exited(129.., _) if known.job.is_none() && is_dismissed => End::Dismissed,
+            end => end,
         };
-        self.metrics.ended(failure.is_some(), job.is_some());
-        match (&end, &failure, job) {
-            (_, Some(why), _) => {
-                let pause = self.back_off(group, None).as_secs_f32().ceil();
-                tracing::warn!("{name} did not start on {worker}: {why}. Next try in {pause} s");
-            }
-            (End::NotRegistered(error), ..) => {
-                self.back_off(group, error.retry_after);
-                self.complain(error);
-            }
-            (End::Lost(why), _, job) => {
-                self.back_off(group, None);
-                let job = job.map(|job| format!(" with {}", title(job))).unwrap_or_default();
-                tracing::warn!("{name} on {worker} is given up{job}: {}", line(why));
-            }
-            (.., Some(job)) => {
-                self.succeeded(group);
-                tracing::info!(
-                    "{} on {worker}: {}",
-                    title(job),
-                    job.result.map_or("its result is not known", JobResult::word)
-                );
-            }
-            (End::Exited(_, took), ..) if !runner.is_dismissed.get() => {
-                self.succeeded(group);
-                // One that exits at once, again and again, must not keep the pool busy.
-                sleep(AGAIN.saturating_sub(*took)).await;
-                tracing::info!("{name} on {worker} has ended. It said: {}", runner.last_words());
-            }
-            _ => tracing::info!("{name} on {worker} is not needed"),
+        // The status of a known job says nothing of the worker, which the pool's `faults.exit_codes` would take it for.
+        let status = status.filter(|_| known.job.is_none() && !matches!(end, End::Dismissed));
+        self.report(runner, lease, &end);
+        if !matches!(end, End::Exited(..) | End::Dismissed) {
+            known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
         }
-        self.describe(lease, &known).await;
-        if failure.is_some() {
-            runner.is_dismissed.set(true);
-            sleep(KEPT).await;
+        let (mut outcome, mut keep) = (JobOutcome::Success, Duration::ZERO);
+        match end {
+            End::NotStarted(_) => {
+                runner.is_dismissed.set(true);
+                keep = KEPT;
+                if self.failed_starts.replace(self.failed_starts.get().saturating_add(1)) < BLAMED {
+                    outcome = JobOutcome::Failure;
+                }
+            }
+            // One that exits at once, again and again, must not keep the pool busy.
+            End::Exited(_, took) if known.job.is_none() && !is_dismissed => keep = AGAIN.saturating_sub(took),
+            _ => {}
         }
-        let outcome = if failure.is_some() { JobOutcome::Failure } else { JobOutcome::Success };
-        // A job's own status says nothing of the worker, which the pool's `faults.exit_codes` would take it for.
-        let status = status.filter(|_| job.is_none_or(|job| job.id.is_empty()) && !runner.is_dismissed.get());
+        tokio::join!(self.describe(lease, &known), sleep(keep));
         while let Err(WorkerReturnError::Unfinished { .. }) =
             self.client.begin_return_of(lease.key(), outcome, status).await
         {
@@ -421,6 +406,40 @@ impl<S: Source> Engine<S> {
         self.client.let_go(lease);
         runner.stage.set(Stage::Returned);
         self.changed.notify_one();
+    }
+
+    /// Logs and counts a runner's end, and has its group wait after a failure.
+    fn report(&self, runner: &Runner, lease: &Lease, end: &End) {
+        let (Registration { name, wanted, job }, worker) = (runner.known(), cells::short(lease.worker().as_str()));
+        self.metrics.ended(matches!(end, End::NotStarted(_)), job.is_some());
+        match (end, job) {
+            (End::NotStarted(why), _) => {
+                let pause = self.back_off(&wanted.group, None).as_secs_f32().ceil();
+                tracing::warn!(
+                    "{name} did not start on {worker}: {}. Next try in {pause} s",
+                    line(why).trim_end_matches('.')
+                );
+            }
+            (End::NotRegistered(error), _) => {
+                self.back_off(&wanted.group, error.retry_after);
+                self.complain(error);
+            }
+            (End::Lost(why), job) => {
+                self.back_off(&wanted.group, None);
+                let job = job.map(|job| format!(" with {}", title(&job))).unwrap_or_default();
+                tracing::warn!("{name} on {worker} is given up{job}: {}", line(why));
+            }
+            (End::Exited(..), Some(job)) => {
+                self.succeeded(&wanted.group);
+                let result = job.result.map_or("its result is not known", JobResult::word);
+                tracing::info!("{} on {worker}: {result}", title(&job));
+            }
+            (End::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
+                self.succeeded(&wanted.group);
+                tracing::info!("{name} on {worker} has ended with status {status}, and said: {}", runner.last_words());
+            }
+            (End::Exited(..) | End::Dismissed, _) => tracing::info!("{name} on {worker} has left"),
+        }
     }
 
     async fn learn_outcome(&self, runner: &Runner, status: Option<u8>) {
