@@ -199,6 +199,29 @@ fn a_network_of_its_own_leads_out_and_not_to_the_hosts_loopback() -> Result<()> 
     host.shows_apart(lines, "served\n1\nnone\n0\n0\nserved\n0\nserved\nserved\nno port 80\nthe host's network\nw-1\n")
 }
 
+/// As Docker connects them: a network within the root's, behind its address.
+#[test]
+fn a_container_in_a_root_reaches_what_the_job_reaches() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    // A server on another machine, whose acknowledgements come a little later.
+    let lines = r#"unshare --net python3 -c 'if True:
+            import socket, time; s = socket.create_server(("", 81)); s.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+            while True: c, _ = s.accept(); c.recv(99); time.sleep(0.01); c.sendall(b"served\n"); c.close()' & server=$!
+        dev --root ~/system; DEV+=" $server"; when "grep :0051 /proc/$server/net/tcp"
+        ip link add lan type veth peer name far netns $server; ip address add 10.9.0.2/24 dev lan; ip link set lan up
+        nsenter --net --target $server sh -c 'ip address add 10.9.0.1/24 dev far; ip link set far up'; set_root root.on_demand=true
+        remuda run --wait 20s -- sleep 600 2> /dev/null & DEV+=" $!"
+        of_job() { for pid in $(find "$(groups_of)" -name cgroup.procs -exec cat {} +); do grep -qx sleep /proc/$pid/comm && echo $pid; done | grep .; }
+        when of_job; root="nsenter --net --target $(of_job)"
+        unshare --net sleep 600 & container=$!; DEV+=" $!"; when "grep sleep /proc/$container/comm"
+        $root sh -c "ip link add bridge type veth peer name eth0 netns $container; ip address add 172.17.0.1/16 dev bridge; ip link set bridge up
+            echo 1 > /proc/sys/net/ipv4/ip_forward
+            nft 'table ip nat { chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }'"
+        nsenter --net --target $container bash -c 'ip address add 172.17.0.2/16 dev eth0; ip link set eth0 up; ip route add default via 172.17.0.1
+            for n in {1..30}; do timeout 5 bash -c "exec 3<> /dev/tcp/10.9.0.1/81; echo >&3; cat <&3" || break; done' | uniq -c"#;
+    host.shows_apart(lines, "     30 served\n")
+}
+
 /// With a package and a repository that the test makes.
 #[test]
 fn a_job_installs_packages_into_a_copy_of_the_hosts_system() -> Result<()> {

@@ -67,6 +67,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
         pasta = spec.network.leads_out().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).tried("enter the network")?;
         network::raise_loopback()?;
+        super::filter::drop_flagless_segments();
     }
     failpoint::hit("agent.root.after_network");
     unshare(UnshareFlags::NEWPID).tried("processes of its own")?;

@@ -36,6 +36,7 @@ use crate::os::{process, record};
 
 mod devices;
 mod enter;
+mod filter;
 mod first;
 mod ids;
 mod layers;
