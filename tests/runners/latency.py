@@ -56,6 +56,6 @@ with tempfile.TemporaryDirectory() as place:
     try:
         server = Gitea(Path(place) / "gitea", next(cluster.ports))
         cluster.started.insert(1, server.process)
-        measure(cluster, server, int(sys.argv[2]) if sys.argv[2:] else 15)
+        measure(cluster, server, int(sys.argv[2]) if sys.argv[2:] else 11)
     finally:
         cluster.close()

@@ -43,6 +43,7 @@ def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new
     assert {one["outcome"] for one in farm.ask("returns", "list")["returns"] if "outcome" in one} == {
         "JOB_OUTCOME_SUCCESS"
     }
+    assert not re.search("JOB_DESCRIBED.* job=w-", farm.run("events")), "it is found by its name all the time"
     assert not gitea.runners()
     assert 'remuda_runners_ended_total{result="job"} 5' in fetch(f"http://{admin}/metrics")
     assert fetch(f"http://{admin}/readyz")

@@ -302,10 +302,12 @@ impl<S: Source> Engine<S> {
     async fn look_after(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> End {
         let (mut described, mut is_signalled) = (None, false);
         let [looked, silent, over] = <[Stopwatch; 3]>::default();
+        // It keeps the name under which it has waited, unless it may stay for any other job.
+        let expected = Some(runner.known().wanted).filter(|_| self.settings.min_idle == 0);
         let has_server = !self.source.program().server.is_empty();
         loop {
             let known = runner.known();
-            if described.as_ref() != Some(&known) && self.describe(lease, &known).await {
+            if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
                     self.succeeded(&known.wanted.group);
                     tracing::info!("{} runs on {}", title(job), cells::short(lease.worker().as_str()));
@@ -352,8 +354,13 @@ impl<S: Source> Engine<S> {
     }
 
     /// Tells the cluster whose lease it is. False: that is to be tried again.
-    async fn describe(&self, lease: &Lease, runner: &Registration) -> bool {
-        let name = runner.job.as_ref().and_then(name_of).map_or_else(|| runner.name.clone(), |name| name.to_string());
+    async fn describe(&self, lease: &Lease, runner: &Registration, expected: Option<&Job>) -> bool {
+        let name = runner
+            .job
+            .as_ref()
+            .or(expected)
+            .and_then(name_of)
+            .map_or_else(|| runner.name.clone(), |name| name.to_string());
         let mut labels = runner.job.as_ref().map(|job| self.labels_of(job)).unwrap_or_default();
         labels.insert("runner".to_owned(), runner.name.clone());
         let result = runner.job.as_ref().and_then(|job| job.result);
@@ -397,7 +404,7 @@ impl<S: Source> Engine<S> {
             End::Exited(_, took) if known.job.is_none() && !is_dismissed => keep = AGAIN.saturating_sub(took),
             _ => {}
         }
-        tokio::join!(self.describe(lease, &known), sleep(keep));
+        tokio::join!(self.describe(lease, &known, None), sleep(keep));
         while let Err(WorkerReturnError::Unfinished { .. }) =
             self.client.begin_return_of(lease.key(), outcome, status).await
         {
