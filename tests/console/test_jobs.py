@@ -122,6 +122,6 @@ def test_the_page_of_a_job_that_waits_goes_on_with_its_worker(cluster, console):
 def test_jobs_of_a_ci_system_are_found_by_their_repository(console, cluster):
     for repository in ("web.shop", "web.blog"):
         cluster.run("run", "--job", "build (1)", "--job-label", f"repository={repository}", "--", "true")
-    console.go("jobs?text=web.shop")
+    console.go("#/jobs?text=web.shop")
     console.shows("web.shop")
     assert ("build (1)" in console.text(), "web.blog" in console.text()) == (True, False)

@@ -131,6 +131,7 @@ impl Chaos {
             requests.extend(self.recheck().map(Request::unmarked));
         }
         if self.bench.state.feature_level() >= limits::JOBS_LEVEL && self.bench.revision % 12 == 5 {
+            requests.extend(self.describe().map(Request::unmarked));
             requests.extend(self.stop_or_visit().map(Request::unmarked));
         }
         self.entry(requests);

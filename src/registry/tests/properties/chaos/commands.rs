@@ -272,17 +272,19 @@ impl Chaos {
         Some(Command::RecheckWorker { worker: worker.id, token: worker.token })
     }
 
+    pub(super) fn describe(&mut self) -> Option<Command> {
+        let worker = self.worker(&[StateKind::Busy])?;
+        let (lease, team) = (worker.lease()?, format!("team-{}", self.rng.below(3)));
+        let labels = [("team", &*team), ("repository", &*team), ("job-result", "failed")];
+        let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
+        let (epoch, secret, job) = (lease.epoch, lease.secret, self.rng.chance(500).then(|| "named".into()));
+        Some(Command::DescribeJob { worker: worker.id, epoch, secret, job, labels })
+    }
+
     pub(super) fn stop_or_visit(&mut self) -> Option<Command> {
         use remuda_registry::job::{LiveJob, Visitor};
         let (worker, actor) = (self.worker(&[StateKind::Busy])?, "test".into());
-        let job = match self.rng.below(5) {
-            4 => {
-                let (lease, team) = (worker.lease()?, format!("team-{}", self.rng.below(3)));
-                let labels = [("team", &*team), ("repository", &*team), ("job-result", "failed")];
-                let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
-                let (epoch, secret, job) = (lease.epoch, lease.secret, self.rng.chance(500).then(|| "named".into()));
-                return Some(Command::DescribeJob { worker: worker.id, epoch, secret, job, labels });
-            }
+        let job = match self.rng.below(4) {
             0 => LiveJob::Waiting(*self.rng.pick(&self.waiters)?),
             1 | 2 => LiveJob::Running(worker.id, worker.token),
             _ => {
