@@ -29,6 +29,23 @@ def said(*words):
     return subprocess.run(words, cwd=CLONE, capture_output=True, text=True, check=True).stdout.strip()
 
 
+def test_files_that_are_published_again_replace_those_of_the_last_time(farm, gitea):
+    gitea.repository("boss/app")
+    (dist := farm.folder / "dist").mkdir()
+    where = {
+        "GITHUB_API_URL": f"{gitea.url}/api/v1",
+        "GITHUB_REPOSITORY": "boss/app",
+        "GITHUB_REF_NAME": "v1",
+        "no_proxy": "*",
+    }
+    for content in ["first", "the second"]:
+        (dist / "remuda_1_all.deb").write_text(content)
+        subprocess.run([CLONE / "packaging/publish", dist], env=os.environ | where | {"TOKEN": gitea.token}, check=True)
+    [release] = gitea.api("repos/boss/app/releases")
+    sizes = {asset["name"]: asset["size"] for asset in release["assets"]}
+    assert (release["draft"], len(release["assets"]), sizes["remuda_1_all.deb"]) == (False, 2, len("the second"))
+
+
 @pytest.mark.release
 def test_a_tag_becomes_a_release(new_farm, new_gitea):
     farm = new_farm(workers=1)
