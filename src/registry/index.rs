@@ -88,8 +88,8 @@ pub(crate) struct ClassIndex {
     pub(crate) members: u64,
     /// The same by state, in the order of [`StateKind::ALL`].
     pub(crate) counts: [u64; 7],
-    /// Available workers in the order of the choice, with the slots of their rows.
-    pub(crate) free: BTreeMap<(Offer, Arc<str>), u32>,
+    /// Available workers in the order of the choice.
+    pub(crate) free: BTreeSet<(Offer, Arc<str>)>,
     /// Wait queues for any worker, not a named one, that this class fits.
     pub(crate) wait_keys: BTreeSet<QueueKey>,
 }
@@ -202,12 +202,7 @@ pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
 
 impl Index {
     /// Moves the indexes from a worker's keys before to those after; `None` where there is no row.
-    pub(crate) fn move_worker(
-        &mut self,
-        (slot, id): (u32, &WorkerId),
-        before: Option<&IndexKeys>,
-        after: Option<&IndexKeys>,
-    ) {
+    pub(crate) fn move_worker(&mut self, id: &WorkerId, before: Option<&IndexKeys>, after: Option<&IndexKeys>) {
         let admission = |keys: Option<&IndexKeys>| keys.is_some_and(|keys| keys.admission);
         match (admission(before), admission(after)) {
             (false, true) => drop(self.admissions.insert(id.clone())),
@@ -219,7 +214,7 @@ impl Index {
             pool.remove(id, keys);
         }
         if let Some(keys) = after {
-            pool.add(slot, id, keys);
+            pool.add(id, keys);
         }
         // Most pools have no idle checks.
         if pool.idle_timer.is_some() || !pool.idle.is_empty() {
@@ -242,17 +237,14 @@ impl Index {
 
     /// Takes in all workers, in the order of their ids, where there was none: what each index lists is gathered and ordered at once,
     /// for to search the place of each worker in each would take a quarter of a start.
-    pub(crate) fn fill<'a>(
-        &mut self,
-        all: impl Iterator<Item = (u32, &'a WorkerId, &'a Worker)>,
-    ) -> Result<(), String> {
+    pub(crate) fn fill<'a>(&mut self, all: impl Iterator<Item = (&'a WorkerId, &'a Worker)>) -> Result<(), String> {
         let mut admissions = Vec::new();
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
         let mut all = all.peekable();
-        while let Some(pool_id) = all.peek().map(|(_, id, _)| id.pool.clone()) {
+        while let Some(pool_id) = all.peek().map(|(id, _)| id.pool.clone()) {
             let pool = self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers of no pool {pool_id}"))?;
             let (mut free, mut idle): (BTreeMap<u32, Vec<_>>, _) = (BTreeMap::new(), Vec::new());
-            while let Some((slot, id, worker)) = all.next_if(|(_, id, _)| id.pool == pool_id) {
+            while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
                 let keys = IndexKeys::of(worker);
                 let class = pool.classes.get_mut(&keys.class);
                 let class = class.ok_or_else(|| format!("worker {id} of no class {}", keys.class))?;
@@ -262,7 +254,7 @@ impl Index {
                 admissions.extend(keys.admission.then(|| id.clone()));
                 idle.extend(keys.idle.map(|at| (at, id.clone())));
                 if let Some(offer) = keys.offer {
-                    free.entry(keys.class).or_default().push(((offer, id.name.clone()), slot));
+                    free.entry(keys.class).or_default().push((offer, id.name.clone()));
                 }
                 served.entry(worker.agent.clone()).or_default().push(id.clone());
             }
@@ -400,12 +392,12 @@ impl PoolIndex {
     }
 
     /// Takes a worker with these keys in.
-    fn add(&mut self, slot: u32, id: &WorkerId, keys: &IndexKeys) {
+    fn add(&mut self, id: &WorkerId, keys: &IndexKeys) {
         let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
         class.members += 1;
         class.counts[keys.kind as usize] += 1;
         if let Some(offer) = keys.offer {
-            class.free.insert((offer, id.name.clone()), slot);
+            class.free.insert((offer, id.name.clone()));
         }
         if let Some(at) = keys.idle {
             self.idle.insert((at, id.clone()));

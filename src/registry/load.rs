@@ -17,7 +17,7 @@ use crate::index::{Index, IndexKeys, deadline};
 use crate::limits;
 use crate::row::{RowError, Table as Tag, decode};
 use crate::selector::share;
-use crate::state::{LoadError, State};
+use crate::state::{LoadError, State, each_table};
 use crate::table::{KeyParts, RowKey, Rows, row_hash};
 use crate::worker::Worker;
 
@@ -151,23 +151,7 @@ impl State {
 
     /// Orders the tables that were taken in.
     fn loaded(&mut self) -> Result<(), String> {
-        self.group.loaded();
-        self.pools.loaded();
-        self.frozen.loaded();
-        self.classes.loaded();
-        self.agents.loaded();
-        self.workers.loaded();
-        self.waiters.loaded();
-        self.counts.loaded();
-        self.clients.loaded();
-        self.marks.loaded();
-        self.statistics.loaded();
-        self.job_keys.loaded();
-        self.lineage.loaded();
-        self.accounts.loaded();
-        self.teams.loaded();
-        self.warm.loaded();
-        self.visits.loaded();
+        each_table!(self, loaded());
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
         self.deadlines = Ends::of(self.workers.iter_slots().filter_map(end));
         self.cold.loaded();
@@ -201,7 +185,7 @@ impl State {
                 index.sessions.insert(session, id.clone());
             }
         }
-        index.fill(self.workers.iter_slots())?;
+        index.fill(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("caches of no worker {id}"))?;
             if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
@@ -228,28 +212,8 @@ impl State {
 
     /// The sum of all rows' hashes, computed anew.
     pub(crate) fn sum_anew(&self) -> u128 {
-        let sums = [
-            self.group.sum(),
-            self.pools.sum(),
-            self.frozen.sum(),
-            self.classes.sum(),
-            self.agents.sum(),
-            self.workers.sum(),
-            self.waiters.sum(),
-            self.counts.sum(),
-            self.outcomes.sum(),
-            self.clients.sum(),
-            self.marks.sum(),
-            self.statistics.sum(),
-            self.job_keys.sum(),
-            self.lineage.sum(),
-            self.accounts.sum(),
-            self.teams.sum(),
-            self.warm.sum(),
-            self.visits.sum(),
-            self.cold.sum(&self.workers),
-        ];
-        sums.into_iter().fold(0, u128::wrapping_add)
+        let others = [self.outcomes.sum(), self.cold.sum(&self.workers)];
+        each_table!(self, sum()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }
 
     /// The agent of a live session.

@@ -41,6 +41,17 @@ use crate::waiter::Waiter;
 use crate::warm::CacheId;
 use crate::worker::Worker;
 
+/// Calls a method of every [`Table`] of a state, and gives the results as an array. A new table is listed here.
+macro_rules! each_table {
+    ($state:ident, $method:ident $arguments:tt) => {
+        each_table!($state, $method $arguments:
+            group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
+            visits)
+    };
+    ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
+}
+pub(crate) use each_table;
+
 /// The whole state of a group: what is hot, in memory.
 #[derive(Debug, Clone)]
 pub struct State {
@@ -160,28 +171,9 @@ impl State {
     /// As [`State::take_changes`]; the next ones go into `next`, which is empty.
     pub fn swap_changes(&mut self, next: Changes) -> Changes {
         let to = &mut self.pending;
-        let moved = [
-            self.group.write(to),
-            self.pools.write(to),
-            self.frozen.write(to),
-            self.classes.write(to),
-            self.agents.write(to),
-            self.workers.write(to),
-            self.waiters.write(to),
-            self.counts.write(to),
-            self.outcomes.write(to),
-            self.clients.write(to),
-            self.marks.write(to),
-            self.statistics.write(to),
-            self.job_keys.write(to),
-            self.lineage.write(to),
-            self.accounts.write(to),
-            self.teams.write(to),
-            self.warm.write(to),
-            self.visits.write(to),
-            self.cold.settle(&self.workers, &mut self.buffer),
-        ];
-        self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
+        let hot = each_table!(self, write(to));
+        let others = [self.outcomes.write(to), self.cold.settle(&self.workers, &mut self.buffer)];
+        self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
         self.cold.write(to, &self.workers);
         to.write_row(Tag::Applied, |key| key, &self.revision);
         std::mem::replace(&mut self.pending, next)
@@ -189,53 +181,15 @@ impl State {
 
     /// How many changes of rows the next call will take, or a few more.
     pub fn changes_count(&self) -> usize {
-        let hot = [
-            self.group.changes_count(),
-            self.pools.changes_count(),
-            self.frozen.changes_count(),
-            self.classes.changes_count(),
-            self.agents.changes_count(),
-            self.workers.changes_count(),
-            self.waiters.changes_count(),
-            self.counts.changes_count(),
-            self.outcomes.changes_count(),
-            self.clients.changes_count(),
-            self.marks.changes_count(),
-            self.statistics.changes_count(),
-            self.job_keys.changes_count(),
-            self.lineage.changes_count(),
-            self.accounts.changes_count(),
-            self.teams.changes_count(),
-            self.warm.changes_count(),
-            self.visits.changes_count(),
-        ];
-        self.pending.len() + self.cold.changes_count() + hot.into_iter().sum::<usize>()
+        let hot: usize = each_table!(self, changes_count()).into_iter().sum();
+        self.pending.len() + self.cold.changes_count() + self.outcomes.changes_count() + hot
     }
 
     /// The digest of all rows. Costs as much as to encode those that changed since it was last settled.
     pub fn digest(&self) -> Digest {
-        let moves = [
-            self.group.movement(),
-            self.pools.movement(),
-            self.frozen.movement(),
-            self.classes.movement(),
-            self.agents.movement(),
-            self.workers.movement(),
-            self.waiters.movement(),
-            self.counts.movement(),
-            self.outcomes.movement(),
-            self.clients.movement(),
-            self.marks.movement(),
-            self.statistics.movement(),
-            self.job_keys.movement(),
-            self.lineage.movement(),
-            self.accounts.movement(),
-            self.teams.movement(),
-            self.warm.movement(),
-            self.visits.movement(),
-            self.cold.movement(&self.workers),
-        ];
-        Digest(moves.into_iter().fold(self.sum, u128::wrapping_add).to_be_bytes())
+        let others = [self.outcomes.movement(), self.cold.movement(&self.workers)];
+        let moves = each_table!(self, movement()).into_iter().chain(others);
+        Digest(moves.fold(self.sum, u128::wrapping_add).to_be_bytes())
     }
 
     /// The revision of the last applied entry.
@@ -275,28 +229,9 @@ impl State {
     /// digest after each entry.
     pub fn settle_digest(&mut self) {
         let buffer = &mut self.buffer;
-        let moved = [
-            self.group.settle(buffer),
-            self.pools.settle(buffer),
-            self.frozen.settle(buffer),
-            self.classes.settle(buffer),
-            self.agents.settle(buffer),
-            self.workers.settle(buffer),
-            self.waiters.settle(buffer),
-            self.counts.settle(buffer),
-            self.outcomes.settle(buffer),
-            self.clients.settle(buffer),
-            self.marks.settle(buffer),
-            self.statistics.settle(buffer),
-            self.job_keys.settle(buffer),
-            self.lineage.settle(buffer),
-            self.accounts.settle(buffer),
-            self.teams.settle(buffer),
-            self.warm.settle(buffer),
-            self.visits.settle(buffer),
-            self.cold.settle(&self.workers, buffer),
-        ];
-        self.sum = moved.into_iter().fold(self.sum, u128::wrapping_add);
+        let hot = each_table!(self, settle(buffer));
+        let others = [self.outcomes.settle(buffer), self.cold.settle(&self.workers, buffer)];
+        self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
     }
 
     /// Log time has gone on.
@@ -315,7 +250,7 @@ impl State {
         let after = IndexKeys::of(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if before != after {
-            self.move_worker((slot, id), Some(before), Some(after));
+            self.move_worker(id, Some(before), Some(after));
         }
         answer
     }
@@ -332,7 +267,7 @@ impl State {
         self.workers.put(id.clone(), worker);
         let slot = self.workers.find(&id).expect("it was put a moment ago");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
-        self.move_worker((slot, &id), None, Some(after));
+        self.move_worker(&id, None, Some(after));
     }
 
     /// Another agent has the worker from now on.
@@ -357,7 +292,7 @@ impl State {
         let worker = self.workers.remove(id).expect("it was there a moment ago");
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.unlist_worker(&worker.agent, id);
-        self.move_worker((slot, id), Some(IndexKeys::of(&worker)), None);
+        self.move_worker(id, Some(IndexKeys::of(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
         self.forget_agent(&worker.agent);
@@ -403,9 +338,8 @@ impl State {
         }
     }
 
-    fn move_worker(&mut self, place: (u32, &WorkerId), before: Option<IndexKeys>, after: Option<IndexKeys>) {
-        self.index.move_worker(place, before.as_ref(), after.as_ref());
-        let id = place.1;
+    fn move_worker(&mut self, id: &WorkerId, before: Option<IndexKeys>, after: Option<IndexKeys>) {
+        self.index.move_worker(id, before.as_ref(), after.as_ref());
         self.move_warm(id, before.as_ref().and_then(IndexKeys::offer), after.as_ref().and_then(IndexKeys::offer));
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {

@@ -173,11 +173,6 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.get(self.last).map(|slot| &slot.key)
     }
 
-    /// The row in this slot will be asked for again and again.
-    pub(crate) const fn turn_to_slot(&mut self, slot: u32) {
-        self.last = slot;
-    }
-
     pub(crate) fn len(&self) -> usize {
         self.places.len()
     }

@@ -40,51 +40,38 @@ pub(super) enum WaiterEnding {
 }
 
 impl Entry<'_> {
-    pub(super) fn acquire(&mut self, acquire: &AcquireWorker, mark: Option<&RequestMark>) -> Result<Outcome, Refusal> {
-        let pool = self.pool(&acquire.pool)?;
-        judge(acquire, self.state.feature_level())?;
-        let (pending, spec) = (pool.grants_pending, pool.spec.clone());
-        self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
-        let (holder, place) = (holder(acquire, &spec, mark), self.place(acquire, &spec));
-        let free = if pending { None } else { self.choose(acquire, place, &spec) };
-        let free = free.filter(|_| !self.moment.revision.0.is_multiple_of(32) || !self.state.acts(Mutant::FalseEmpty));
-        if let Some(worker) = free {
-            let epoch = self.grant(&worker, holder);
-            let grant = self.state.grant(&worker, epoch).expect("it was granted a moment ago");
-            return Ok(Outcome::Granted(grant));
-        }
-        if let Some(grant) = self.held_by_another(&acquire.pool) {
-            return Ok(Outcome::Granted(grant));
-        }
-        let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), 1);
-        self.judge_queue(acquire, &key)?;
-        Ok(self.queue(acquire, place, key, holder))
-    }
-
-    /// Several workers at once, or none.
-    pub(super) fn acquire_all(
+    /// One worker, or with `several` so many at once or none.
+    pub(super) fn acquire(
         &mut self,
         acquire: &AcquireWorker,
-        count: u32,
+        several: Option<u32>,
         mark: Option<&RequestMark>,
     ) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::COUNT_LEVEL)?;
+        self.judge_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
         let pool = self.pool(&acquire.pool)?;
         judge(acquire, self.state.feature_level())?;
-        judge_count(acquire, count)?;
-        let (pending, spec) = (pool.grants_pending, pool.spec.clone());
+        several.map_or(Ok(()), |count| judge_count(acquire, count))?;
+        let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
         self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.place(acquire, &spec);
-        let free = if pending { None } else { self.choose_all(acquire, place, count) };
+        let free = if pending { None } else { self.choose(acquire, count, place, &spec) };
+        let free = free.filter(|_| !self.moment.revision.0.is_multiple_of(32) || !self.state.acts(Mutant::FalseEmpty));
         if let Some(workers) = free {
-            // One request has many leases here: its answer is kept for a time, not until they are renewed.
-            let grants = workers.iter().map(|worker| {
-                let epoch = self.grant(worker, holder(acquire, &spec, None));
+            // The answer to a request with many leases is kept for a time, not until they are renewed.
+            let mark = mark.filter(|_| count == 1);
+            let mut grants = workers.iter().map(|worker| {
+                let epoch = self.grant(worker, holder(acquire, &spec, mark));
                 self.state.grant(worker, epoch).expect("it was granted a moment ago")
             });
-            return Ok(Outcome::GrantedAll(grants.collect()));
+            return Ok(match count {
+                1 => Outcome::Granted(grants.next().expect("one was chosen")),
+                _ => Outcome::GrantedAll(grants.collect()),
+            });
         }
-        let key: QueueKey = ((None, Arc::new(acquire.selector.clone())), count);
+        if let Some(grant) = (count == 1).then(|| self.held_by_another(&acquire.pool)).flatten() {
+            return Ok(Outcome::Granted(grant));
+        }
+        let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         self.judge_queue(acquire, &key)?;
         Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
     }

@@ -29,7 +29,7 @@ use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::waiter::{Place, QueueKey, Waiter};
 use crate::warm::CacheId;
-use crate::worker::{Offer, StateKind, Step, WorkerState};
+use crate::worker::{StateKind, Step, WorkerState};
 
 use super::acquire::WaiterEnding;
 use super::entry::{Entry, StepDetail};
@@ -47,41 +47,39 @@ pub(super) struct Holder {
 }
 
 impl Entry<'_> {
-    /// The free worker that fits and goes first, for an acquire at this place.
-    pub(super) fn choose(&mut self, acquire: &AcquireWorker, place: Place, spec: &PoolSpec) -> Option<WorkerId> {
+    /// The free workers that fit and go first, for an acquire at this place; none where there are fewer than it wants.
+    pub(super) fn choose(
+        &mut self,
+        acquire: &AcquireWorker,
+        count: u32,
+        place: Place,
+        spec: &PoolSpec,
+    ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
         if let Some(name) = name {
             let id = self.state.shared_name(&WorkerId { pool: pool.clone(), name: name.clone() });
-            return self.state.is_free_for(&id, selector, place).then_some(id);
+            return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
-        if let Some(cache) = CacheId::of(spec, &acquire.job_labels) {
+        if let Some(cache) = CacheId::of(spec, &acquire.job_labels).filter(|_| count == 1) {
             let warm = self.state.warm_for(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
-                return Some(self.state.shared_name(&id));
+                return Some(vec![self.state.shared_name(&id)]);
             }
         }
         let any = Selector::default();
         let ignored = !selector.requirements.is_empty() && self.state.acts(Mutant::IgnoreSelector);
         let classes = self.state.fitting(pool, if ignored { &any } else { selector });
-        let (pool, index) = self.state.index.pools.get_key_value(pool).expect("the caller has found the pool");
-        let first = if self.state.acts(Mutant::OrderByReplica) {
-            classes.iter().filter_map(|number| index.classes.get(number)?.free.last_key_value()).max()?
-        } else {
-            first_free(index, classes.iter().filter(|class| self.state.goes_first(index, **class, place)))?
-        };
-        let (id, slot) = (WorkerId { pool: pool.clone(), name: first.0.1.clone() }, *first.1);
-        self.state.workers.turn_to_slot(slot);
-        Some(id)
-    }
-
-    /// As many free workers that fit as are wanted; none where there are fewer.
-    pub(super) fn choose_all(&mut self, acquire: &AcquireWorker, place: Place, count: u32) -> Option<Vec<WorkerId>> {
-        let classes = self.state.fitting(&acquire.pool, &acquire.selector);
-        self.state.free_in(&acquire.pool, classes.iter(), place, count as usize)
+        if count == 1 && self.state.acts(Mutant::OrderByReplica) {
+            let index = self.state.index.pools.get(pool)?;
+            let last = classes.iter().filter_map(|number| index.classes.get(number)?.free.last()).max()?;
+            return Some(vec![WorkerId { pool: pool.clone(), name: last.1.clone() }]);
+        }
+        self.state.free_in(pool, classes.iter(), place, count as usize)
     }
 
     /// Available → Busy.
     pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
+        self.state.workers.turn_to(id);
         let spec = self.spec(id);
         let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
         let epoch = self.state.draw();
@@ -296,25 +294,14 @@ impl State {
         place: Place,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
-        let index = self.index.pools.get(pool)?;
-        let mut first = Vec::new();
-        for number in classes {
-            let free = &index.classes.get(number)?.free;
-            if !free.is_empty() && self.goes_first(index, *number, place) {
-                first.extend(free.keys().take(count));
-            }
-        }
-        if first.len() < count {
-            return None;
-        }
-        if first.len() > count {
-            // Each class may have brought as many.
-            first.select_nth_unstable(count);
-            first.truncate(count);
-        }
-        first.sort_unstable();
-        let names = first.into_iter().map(|(_, name)| name.clone());
-        Some(names.map(|name| WorkerId { pool: pool.clone(), name }).collect())
+        let (pool, index) = self.index.pools.get_key_value(pool)?;
+        let has_free = |class: &u32| !index.classes[class].free.is_empty();
+        first_free(
+            pool,
+            index,
+            classes.filter(|class| has_free(class) && self.goes_first(index, **class, place)),
+            count,
+        )
     }
 
     /// The free workers for the first waiter of a queue, as many as it wants.
@@ -329,10 +316,22 @@ impl State {
     }
 }
 
-/// The first of the free workers of these classes, with the slot of its row.
-fn first_free<'a, 'b>(
-    index: &'a PoolIndex,
-    classes: impl Iterator<Item = &'b u32>,
-) -> Option<(&'a (Offer, Arc<str>), &'a u32)> {
-    classes.filter_map(|number| index.classes.get(number)?.free.first_key_value()).min()
+/// The first free workers of these classes, as many as are wanted; none where there are fewer.
+pub(super) fn first_free<'a>(
+    pool: &PoolId,
+    index: &PoolIndex,
+    classes: impl Iterator<Item = &'a u32>,
+    count: usize,
+) -> Option<Vec<WorkerId>> {
+    let mut first: Vec<_> = classes.flat_map(|class| index.classes[class].free.iter().take(count)).collect();
+    if first.len() < count {
+        return None;
+    }
+    if first.len() > count {
+        // Each class may have brought as many.
+        first.select_nth_unstable(count);
+        first.truncate(count);
+    }
+    first.sort_unstable();
+    Some(first.into_iter().map(|(_, name)| WorkerId { pool: pool.clone(), name: name.clone() }).collect())
 }

@@ -129,8 +129,8 @@ impl Entry<'_> {
             Command::DeletePool { pool, etag, actor } => self.delete_pool(pool, *etag, actor),
             Command::OpenSession(open) => self.open_session(open),
             Command::EndSession { session } => self.end_session(*session),
-            Command::AcquireWorker(acquire) => self.acquire(acquire, mark),
-            Command::AcquireWorkers { acquire, count } => self.acquire_all(acquire, *count, mark),
+            Command::AcquireWorker(acquire) => self.acquire(acquire, None, mark),
+            Command::AcquireWorkers { acquire, count } => self.acquire(acquire, Some(*count), mark),
             Command::CancelAcquire { request, not_after } => self.cancel_acquire(request, *not_after),
             Command::RenewLeases { renewals } => Ok(self.renew_leases(renewals)),
             Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => {
