@@ -44,6 +44,17 @@ FIND = """
 })(%s)
 """
 STANDS = "document.readyState === 'complete' && document.querySelector('main h1') && !document.querySelector('main[aria-busy]')"
+# What the browser answers where a page is replaced while it is asked.
+REPLACED = (
+    "navigated or closed",
+    "context was destroyed",
+    "Cannot find context",
+    "Cannot find default execution context",
+)
+
+
+class PageReplacedError(AssertionError):
+    """The page that was asked has given way to another."""
 
 
 class Browser:
@@ -88,6 +99,8 @@ class Browser:
         while True:
             answer = self.read(deadline)
             if answer.get("id") == number:
+                if any(words in answer.get("error", {}).get("message", "") for words in REPLACED):
+                    raise PageReplacedError(f"{method}: {answer['error']}")
                 assert "error" not in answer, f"{method}: {answer['error']}"
                 return answer["result"]
             self.hear(answer)
@@ -160,12 +173,14 @@ class Tab:
         return answer["result"].get("value")
 
     def until(self, script, seconds=WAIT):
-        """The value of an expression once it is true."""
+        """The value of an expression once it is true, in this page or in one that replaces it meanwhile."""
         deadline = time.monotonic() + seconds
-        while not (value := self.run(script)):
+        while True:
+            with contextlib.suppress(PageReplacedError):
+                if value := self.run(script):
+                    return value
             assert time.monotonic() < deadline, f"not within {seconds} s: {script}\n\n{self.text()}\n\n{self.problems}"
             time.sleep(0.03)
-        return value
 
     def text(self):
         return self.run("document.body?.innerText ?? ''")

@@ -82,7 +82,8 @@ def test_a_login_before_the_replica_that_runs_out(cluster, browser):
         tab.call("Page.addScriptToEvaluateOnNewDocument", source="performance.now = () => 3_600_000")
         tab.go("#/workers/default/w-2").shows("Live")
         proxy.closed.set()
-        tab.run("location.hash = '#/cluster'")
+        # The page may be on its way to the login already.
+        tab.until("location.href.startsWith('chrome-error:') || (location.hash = '#/cluster')")
         # The browser is led to the login with the whole page.
         tab.until("location.href.startsWith('chrome-error:')")
         proxy.closed.clear()
