@@ -9,6 +9,7 @@
 //!   holder    leases that outlive themselves   keeper    the same for minutes, renewed by the library
 //!   lister    workers in pages                 puppet    an agent that reports late
 //!   guest     calls under accounts that end    earlier   an earlier release's command as one more client
+//!   sharer    teams in a shared pool
 //! ```
 //!
 //! Never here: a judgment, and faults.
@@ -23,6 +24,7 @@ mod lister;
 mod operator;
 mod puppet;
 mod repeater;
+mod sharer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,6 +33,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use remuda_client::{Client, Patience, Secret};
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
+use remuda_tests::guarantees::in_turn;
 use remuda_wire::v1;
 use serde_json::json;
 
@@ -90,6 +93,8 @@ pub(crate) struct Load {
     pub(crate) pause: Duration,
     /// Only planned steps are taken, in which no patient client's call may fail.
     pub(crate) planned: bool,
+    /// When the clients began.
+    pub(crate) began: std::time::Instant,
 }
 
 impl Load {
@@ -119,11 +124,13 @@ struct Demand {
     wait_ms: u64,
     /// Seconds that the lease lasts without a renewal; zero: as the pool has it.
     ttl: u32,
+    /// In the shared pool.
+    team: Option<&'static str>,
 }
 
 impl Demand {
     fn waiting(wait_ms: u64) -> Self {
-        Self { pool: POOL, wait_ms, ttl: 0 }
+        Self { pool: POOL, wait_ms, ttl: 0, team: None }
     }
 }
 
@@ -156,7 +163,7 @@ pub(crate) async fn work(
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
     let pauses = match role {
         Role::Asker(_) | Role::Reader(_) => limits::ASKER_PAUSES,
-        Role::Lister | Role::Puppet => limits::LONG_PAUSES,
+        Role::Lister | Role::Puppet | Role::Tender => limits::LONG_PAUSES,
         _ => 1,
     };
     let most = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pauses;
@@ -185,6 +192,8 @@ impl Worker {
             Wish::Hold => self.hold().await,
             Wish::List => self.list().await,
             Wish::Play => self.play().await,
+            Wish::Tend => self.tend().await,
+            Wish::Share(team) => self.share(team).await,
             Wish::Visit => self.visit().await,
             Wish::Acquire => self.acquire(Demand::waiting(0)).await,
             Wish::Wait(millis) => self.acquire(Demand::waiting(millis)).await,
@@ -234,17 +243,21 @@ impl Worker {
 
     async fn acquire(&mut self, demand: Demand) -> Result<()> {
         let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
+        let job = demand.team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, true));
         let (zone, priority) = self.wants(&demand);
         if zone.is_some() || priority > 0 {
             self.load.details.put(&Detail::Wanted { job: job.clone(), zone, priority })?;
         }
-        let Demand { pool, wait_ms, ttl } = demand;
-        let call = Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() };
+        let Demand { pool, wait_ms, ttl, team } = demand;
+        // The model knows no teams, and so judges no order of their jobs.
+        let call =
+            Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() && team.is_none() };
         let secret = Secret::random();
         let wait = Duration::from_millis(wait_ms);
         let request = v1::AcquireWorkerRequest {
             pool: format!("pools/{pool}"),
             job_id: job.clone(),
+            job_labels: team.map(|team| (in_turn::LABEL.to_owned(), team.to_owned())).into_iter().collect(),
             selector: selector(zone),
             secret_sha256: secret.sha256(),
             ttl: (ttl > 0).then(|| prost_types::Duration { seconds: ttl.into(), nanos: 0 }),
@@ -413,6 +426,8 @@ impl Worker {
             | Role::Follower
             | Role::Operator(_)
             | Role::Lister
+            | Role::Tender
+            | Role::Sharer(_)
             | Role::Puppet => Patience::within(limits::CALL),
             // It soon asks another replica: its lease may end meanwhile.
             Role::Holder => Patience { total: limits::CALL, attempt: limits::SHORT, ..Patience::default() },
@@ -432,6 +447,8 @@ impl Worker {
             | Role::Holder
             | Role::Lister
             | Role::Puppet
+            | Role::Tender
+            | Role::Sharer(_)
             | Role::Keeper => Patience::waiting(wait),
         }
     }

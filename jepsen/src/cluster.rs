@@ -75,6 +75,8 @@ const AGENT_NODES: Node = 50;
 pub(crate) const POOL: &str = "default";
 /// A pool of workers whose agent is a client of the harness.
 pub(crate) const PUPPETS: &str = "puppets";
+/// Another such pool, which teams share.
+pub(crate) const SHARED: &str = "shared";
 
 /// The cluster did not come to what it must come to by itself once nothing is broken any more.
 #[derive(Debug)]
@@ -209,6 +211,11 @@ impl Cluster {
             agent.start()?;
         }
         self.at_rest().await.map(drop)
+    }
+
+    /// Makes the pool of workload `share`.
+    pub(crate) async fn make_shared_pool(&self) -> Result<()> {
+        self.make_pool(SHARED, shape::shared()).await
     }
 
     async fn make_pool(&self, name: &str, spec: v1::PoolSpec) -> Result<()> {

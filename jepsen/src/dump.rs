@@ -263,6 +263,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
         attempt: small("attempt"),
         job: text("jobId").to_owned(),
         agent: agent.to_owned(),
+        actor: if kind == "WORKER_DRAINING" { text("actor") } else { "" }.to_owned(),
         // Waiters are followed by their number until the whole dump is read.
         verdict: if waiter.is_empty() {
             camel(detail.split("; ").next().unwrap_or_default())

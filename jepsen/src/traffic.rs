@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use remuda_client::Client;
+use remuda_tests::guarantees::in_turn::TEAMS;
 use tokio::task::JoinSet;
 
 use crate::client::{Hosts, Load, call_by_command, work};
@@ -22,7 +23,7 @@ use crate::store::Store;
 use crate::watcher;
 
 /// For clients to end their last call.
-const CLIENTS_END: Duration = Duration::from_secs(40);
+const CLIENTS_END: Duration = Duration::from_secs(60);
 /// The longest pause of a client between two calls.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -30,6 +31,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const KEEPERS: usize = 6;
 /// Guests, where accounts are removed: some removals in each second.
 const GUESTS: usize = 6;
+/// Clients of each team in the shared pool: as many as it has workers.
+const SHARERS: usize = 3;
 
 /// Watchers that break off and begin again.
 fn restless(workload: Workload, full: bool) -> u64 {
@@ -80,6 +83,7 @@ impl Traffic {
             workers,
             hosts,
             pause: PAUSE,
+            began: std::time::Instant::now(),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
         });
         let mut clients = JoinSet::new();
@@ -91,6 +95,11 @@ impl Traffic {
         let mut others = if restored { vec![Role::Keeper; KEEPERS] } else { standing(!options.full) };
         if options.has(Family::Access) {
             others.extend([Role::Guest; GUESTS]);
+        }
+        if options.workload == Workload::Share {
+            cluster.make_shared_pool().await?;
+            others.push(Role::Tender);
+            others.extend((0..SHARERS * TEAMS.len()).map(|number| Role::Sharer(number % TEAMS.len())));
         }
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {

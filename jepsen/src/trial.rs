@@ -308,6 +308,8 @@ impl Trial {
             "WaiterQueued" => Kind::Queued,
             "WaiterEnded" => Kind::WaiterEnded { granted: event.cause == "Granted" },
             "WorkerCordoned" => Kind::Cordoned,
+            // No cordon comes with it.
+            "WorkerDraining" if event.actor == remuda_wire::MAKE_WAY_ACTOR => Kind::Other,
             "WorkerDraining" => Kind::Ordered { away: event.cause != "Ready", drain: true },
             "NextOrdered" => Kind::Ordered { away: event.cause != "Ready", drain: false },
             "WorkerUncordoned" => Kind::Uncordoned,

@@ -75,6 +75,11 @@ pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
     at.map(|at| roughly(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
 }
 
+/// A duration in its largest unit.
+pub(crate) fn rough(duration: Option<prost_types::Duration>) -> String {
+    duration.map(|duration| roughly(duration.seconds)).unwrap_or_default()
+}
+
 /// Seconds in their largest unit. Less than none, which another clock may give, are none.
 fn roughly(seconds: i64) -> String {
     match seconds.max(0) {

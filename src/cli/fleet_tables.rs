@@ -12,7 +12,11 @@ impl Tabular for v1::ListWaitersResponse {
     fn table(&self) -> String {
         let row = |w: &v1::Waiter| {
             let fits = w.fits.as_ref().map_or(0, |fits| fits.busy + fits.cleaning + fits.available);
-            let why = if w.stuck { "waits in vain".to_owned() } else { format!("{} before it", w.ahead) };
+            let why = match &w.held_back_by {
+                _ if w.stuck => "waits in vain".to_owned(),
+                Some(_) => w.reason.clone(),
+                None => format!("{} before it", w.ahead),
+            };
             vec![
                 short(&w.pool),
                 w.place.to_string(),
@@ -36,7 +40,9 @@ impl Tabular for v1::ListWaitersResponse {
         let row = |w: &v1::Waiter| {
             vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), waiting::why(w), wants(w)]
         };
-        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WHY", "WANTS"], self.waiters.iter().map(row)))
+        let mut waiters: Vec<_> = self.waiters.iter().collect();
+        waiters.sort_by_key(|waiter| waiting::order(waiter));
+        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WHY", "WANTS"], waiters.into_iter().map(row)))
     }
 }
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use remuda_client::Client;
 use remuda_client::jobs::Logs;
+use remuda_wire::MAKE_WAY_ACTOR;
 use remuda_wire::agent::v1::JobCommand;
-use remuda_wire::v1::{GetJobRequest, Job, Role, Visit, Waiter, job::State};
+use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, job::State};
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
@@ -73,6 +74,9 @@ fn about(job: &Found) -> String {
 }
 
 fn stopped(job: &Job) -> String {
+    if job.stopped_by == MAKE_WAY_ACTOR {
+        return format!("to make way {}", job.stop_reason);
+    }
     let by = if job.stopped_by.is_empty() { "somebody" } else { &job.stopped_by };
     if job.stop_reason.is_empty() { format!("by {by}") } else { format!("by {by}: {}", job.stop_reason) }
 }
@@ -144,7 +148,14 @@ type Story = (String, Vec<(&'static str, String)>);
 async fn of_waiting(client: &Client, waiter: &Waiter) -> Story {
     let (name, pool, time) = (&waiter.job_id, short(&waiter.pool), cells::age(waiter.queued_at));
     let why = waiting::why_with_labels(client, waiter).await;
-    let known = vec![("  since", cells::moment(waiter.queued_at)), ("  gives up", cells::moment(waiter.expires_at))];
+    let mut known =
+        vec![("  since", cells::moment(waiter.queued_at)), ("  gives up", cells::moment(waiter.expires_at))];
+    if let Some(limit) = &waiter.held_back_by {
+        let others = tokio::time::timeout(SOON, find::running_with(client, &waiter.pool, &limit.jobs)).await;
+        let mut others = others.ok().flatten().unwrap_or_default();
+        others.dedup();
+        known.insert(0, ("  behind", cells::some(others, TOLD)));
+    }
     (format!("{name} has waited for a worker of {pool} for {time}: {why}"), known)
 }
 
@@ -154,7 +165,13 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
         (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::age(job.began_at)),
         _ => ending(job),
     };
-    let visits = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
+    let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
+    let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
+    let waited = match waited {
+        Some(waited) if waited != Default::default() => format!("{}: {reason}", cells::rough(Some(waited))),
+        Some(_) => format!("no: {reason}"),
+        None => String::new(),
+    };
     let commands = tokio::time::timeout(SOON, own_commands(job)).await.ok().flatten().unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(TOLD));
@@ -162,6 +179,7 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     known.extend([
         ("  worker", short(&job.worker) + &host),
+        ("  waited", waited),
         ("  since", cells::moment(job.began_at)),
         ("  until", cells::moment(job.ended_at)),
         ("  return", returned(client, job).await),
@@ -174,7 +192,7 @@ async fn of_leased(client: &Client, job: &Job, about: &str) -> Story {
         known.push(("  results", format!("remuda fetch {}", quoted(&job.job_id))));
     }
     // Each command makes a visit of its own, so only the last one of each kind is told of each person.
-    let (mut visits, mut told) = (visits.map(|answer| answer.visits).unwrap_or_default(), HashSet::new());
+    let mut told = HashSet::new();
     visits.sort_by_key(|visit| Reverse(visit.began_at.map(|at| (at.seconds, at.nanos))));
     visits.retain(|visit| told.insert((visit.actor.clone(), visit.enters)));
     known.extend(visits.iter().rev().map(|visit| ("  visit", visited(visit))));

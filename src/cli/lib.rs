@@ -36,6 +36,7 @@ mod needs;
 mod orders;
 mod output;
 mod panic_hook;
+mod pool_stats;
 mod pools;
 mod project;
 mod receipt_table;

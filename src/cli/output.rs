@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn every_named_message_has_a_descriptor() {
         assert_eq!(json(&v1::ReturnWorkerResponse::default()), serde_json::json!({}));
-        assert_eq!(json(&v1::PoolSpec::default()), serde_json::json!({}));
+        assert_eq!(json(&v1::PoolSpec::default()), serde_json::json!({"limits": []}));
         assert_eq!(json(&v1::WatchEventsResponse::default()), serde_json::json!({"events": [], "initial": []}));
     }
 

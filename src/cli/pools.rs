@@ -81,7 +81,7 @@ pub(crate) async fn pool(context: &Context, command: PoolCommand) -> Result<(), 
             output::print(format, &context.client()?.write(request).await?)
         }
         PoolCommand::Stats(args) => {
-            let request = v1::GetPoolStatsRequest { name: names::pool(&args.pool), read: None };
+            let request = v1::GetPoolStatsRequest { name: names::pool(&args.pool), read: None, capacity: true };
             output::print(format, &context.client()?.ask(request).await?)
         }
     }
@@ -125,6 +125,10 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::check_level(client, "root", CACHES_LEVEL).await?;
+    }
+    let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
+    if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
+        cluster::check_level(client, setting, CACHES_LEVEL).await?;
     }
     if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
 }

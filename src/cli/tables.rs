@@ -22,11 +22,6 @@ pub(crate) trait Tabular {
     }
 }
 
-/// A share of what there was; of nothing there is none.
-fn share(permille: u32, of: u64, what: &str) -> String {
-    if of == 0 { "none yet".to_owned() } else { format!("{}.{} % of {of} {what}", permille / 10, permille % 10) }
-}
-
 /// A reason after the name of the user who gave it.
 fn why(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
@@ -237,27 +232,6 @@ impl Tabular for v1::ListJobKeysResponse {
             vec![k.key.clone(), fenced.to_owned(), k.workers.join(" ")]
         };
         rows(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
-    }
-}
-
-impl Tabular for v1::GetPoolStatsResponse {
-    fn table(&self) -> String {
-        let Some(s) = &self.stats else { return String::new() };
-        let mut failed: Vec<_> = s.returns_failed_by_reason.iter().map(|(k, v)| format!("{v} {k}")).collect();
-        failed.sort();
-        let ended = s.returns_succeeded + s.returns_failed;
-        let latency = format!("p50 {}, p99 {}, max {}", span(s.return_p50), span(s.return_p99), span(s.return_max));
-        facts(vec![
-            ("pool", s.pool.clone()),
-            ("workers", counts(s.workers.as_ref())),
-            ("waiting", s.waiting.to_string()),
-            ("return success", share(s.return_success_permille, ended, "ended returns")),
-            ("health pass", share(s.health_pass_permille, s.health_passed + s.health_failed, "checks")),
-            ("return latency", if ended == 0 { "none yet".to_owned() } else { latency }),
-            ("reuse", share(s.reuse_permille, s.leases, "leases")),
-            ("returns open", s.returns_open.to_string()),
-            ("returns failed", failed.join(", ")),
-        ])
     }
 }
 

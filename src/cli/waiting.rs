@@ -13,7 +13,9 @@ use prost_types::FieldMask;
 use remuda_client::{Acquire, Client, Error, reason};
 use remuda_wire::reasons::POOL_NOT_FOUND;
 use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts};
+use remuda_wire::v1::{
+    GetPoolRequest, GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts,
+};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
@@ -85,7 +87,8 @@ async fn show(client: &Client, request: &Acquire) -> Infallible {
     let (begin, holder) = (format!("waiting for a worker of {}", cells::short(pool)), crate::workers::actor());
     loop {
         sleep(limits::LOOK).await;
-        let asked = ListWaitersRequest { pool: pool.to_owned(), page_size: limits::PAGE, ..Default::default() };
+        let (pool, job_id) = (pool.to_owned(), request.job.to_string());
+        let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE, ..Default::default() };
         let Ok(queue) = client.ask(asked).await else { continue };
         match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
             Some(waiter) => line.show(&format!("{begin}: {}", why_with_labels(client, waiter).await)),
@@ -99,7 +102,7 @@ fn pool_of(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
-/// Why a job waits, such as `place 3. 44 in use, 2 in Maintenance`.
+/// Why a job waits, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, and then what sharing has to do with it.
 pub(crate) fn why(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let (all, count) = (total(&fits), waiter.count.max(1));
@@ -111,8 +114,29 @@ pub(crate) fn why(waiter: &Waiter) -> String {
         _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", states(&fits)),
         _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", states(&fits)),
         _ if waiter.place == 0 => states(&fits),
-        _ => format!("place {}. {}", waiter.ahead + 1, states(&fits)),
+        _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
+        _ => {
+            let expected = waiter.expected_wait.and_then(|wait| about(wait.seconds)).map(|wait| format!(", {wait}"));
+            let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
+            format!("place {}{}. {}{reason}", waiter.ahead + 1, expected.unwrap_or_default(), states(&fits))
+        }
     }
+}
+
+/// A wait that is expected, no more exactly than it is known. A few seconds are not worth a word.
+fn about(seconds: i64) -> Option<String> {
+    match seconds {
+        ..5 => None,
+        5..55 => Some(format!("about {} s", (seconds + 5) / 10 * 10)),
+        55..5400 => Some(format!("about {} min", (seconds + 30) / 60)),
+        _ => Some(format!("about {} h", (seconds + 1800) / 3600)),
+    }
+}
+
+/// Sorts a list of waiters into the order in which they will be served. In a pool that is not shared they come in that order.
+pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
+    let ahead = if waiter.team.is_empty() && waiter.reason.is_empty() { 0 } else { waiter.ahead };
+    (waiter.pool.clone(), waiter.held_back_by.is_some(), ahead)
 }
 
 /// The same, with the labels that there are where no worker has those that the job wants.
@@ -163,8 +187,11 @@ async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Err
     if error.is(POOL_NOT_FOUND.name) {
         return names::other_pools(client, pool_of(request)).await;
     }
-    if !error.is(reason::NO_AVAILABLE_WORKER) {
+    if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
+    }
+    if let Some(why) = why_held_back(client, request).await {
+        return Some(why);
     }
     if request.pool.contains("/workers/") {
         return match client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
@@ -189,6 +216,23 @@ async fn why_not(client: &Client, (request, count): (&Acquire, u32), error: &Err
     if are_all { Some(why_with_labels(client, &waiter).await) } else { None }
 }
 
+/// The limit that has no room for a job, where one has none: workers may be free, and it has waited in vain.
+async fn why_held_back(client: &Client, request: &Acquire) -> Option<String> {
+    let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
+    let mut labels = request.job_labels.clone();
+    if pool.spec.as_ref()?.limits.is_empty() {
+        return None;
+    }
+    labels.extend(crate::jobs::find::team(client).await.ok()?.map(|(team, _)| ("team".to_owned(), team)));
+    for (jobs, workers, words) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
+        let running = crate::jobs::find::running_with(client, &pool.name, &jobs).await?;
+        if running.len() >= workers as usize {
+            return Some(format!("held back by a limit: {words}"));
+        }
+    }
+    None
+}
+
 /// What became of a worker that was asked for by its name.
 fn why_not_this(worker: &Worker) -> Option<String> {
     match (worker.state(), &worker.lease) {
@@ -209,8 +253,11 @@ mod tests {
     fn each_cause_of_a_wait_has_its_sentence() {
         let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
         let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
+        let expected = |seconds| prost_types::Duration { seconds, nanos: 0 };
         for (waiter, sentence) in [
             (waiter(fits(44, 2)), "place 3. 44 in use, 2 in Maintenance"),
+            (Waiter { expected_wait: Some(expected(149)), ..waiter(fits(4, 0)) }, "place 3, about 2 min. 4 in use"),
+            (Waiter { expected_wait: Some(expected(4)), ..waiter(fits(4, 0)) }, "place 3. 4 in use"),
             (waiter(fits(0, 0)), "the pool has no workers"),
             (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
             (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),

@@ -6,6 +6,7 @@
 //! Never here: anything that apply needs; apply asserts for itself.
 
 mod records;
+mod sharing;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -46,6 +47,7 @@ impl State {
         self.check_agents()?;
         self.check_accounts()?;
         self.check_pools()?;
+        self.check_sharing()?;
         self.check_answers()?;
         self.check_returns()?;
         self.check_waiters()?;
@@ -129,7 +131,7 @@ impl State {
             }
             for (key, queue) in &index.wait_queues {
                 let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a queue of nobody"))?;
-                let waits = self.free_for(id, key, *first).is_none();
+                let waits = self.index.shares.contains_key(id) || self.free_for(id, key, *first).is_none();
                 hold(waits || pool.grants_pending, || format!("pool {id}: waiter {} could have its worker", first.1))?;
             }
             self.check_statistics(id).map_err(|why| format!("pool {id}: {why}"))?;

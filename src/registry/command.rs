@@ -307,6 +307,11 @@ pub enum Command {
         /// Labels to add or replace.
         labels: Box<Labels>,
     },
+    /// Timed: jobs have waited for workers whose jobs make way. From [`SHARING_LEVEL`](crate::limits::SHARING_LEVEL) on.
+    AskToMakeWay {
+        /// The pool.
+        pool: PoolId,
+    },
 }
 
 impl Command {
@@ -317,6 +322,7 @@ impl Command {
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
             Self::StopJob { .. } | Self::VisitJob { .. } | Self::DescribeJob { .. } => limits::JOBS_LEVEL,
+            Self::AskToMakeWay { .. } => limits::SHARING_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

@@ -11,8 +11,8 @@
 //!
 //! Invariants
 //! * Applying its answer, and again until it is empty, comes to an end: each command removes its own cause.
-//! * The order is: pending grants, deleted pools, admissions, deadlines by their time, workers of suspended probes, trims; so
-//!   every replica and every test sees the same list. Where it is cut, trims wait.
+//! * The order is: pending grants, deleted pools, admissions, deadlines by their time, jobs that are to make way, workers of
+//!   suspended probes, trims; so every replica and every test sees the same list. Where it is cut, trims wait.
 //!
 //! Never here: a clock, a decision that depends on the caller.
 
@@ -60,6 +60,8 @@ pub fn due(state: &State) -> Vec<Command> {
             }
         }
     }
+    let asking = state.index.shares.keys().filter(|pool| state.next_to_ask(pool).is_some());
+    commands.extend(asking.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     suspended_probes(state, &mut commands);
     trims(state, &mut commands);
     commands.truncate(limits::DUE_MAX);

@@ -17,6 +17,7 @@ use crate::id::{
 use crate::lease::Declaration;
 use crate::plan::Evidence;
 use crate::selector::{Labels, Selector};
+use crate::sharing::Grounds;
 use crate::time::{LogTime, Millis};
 use crate::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, Then, Verdict};
 
@@ -244,7 +245,7 @@ pub struct WorkerMoved {
     pub elapsed: Millis,
     /// The operator, where one acted.
     pub actor: Option<Arc<str>>,
-    /// The operator's reason.
+    /// The operator's reason; of a grant, [`WARM`](crate::warm::WARM) where the worker is.
     pub because: Option<Arc<str>>,
     /// What was seen, where the step is a judgment.
     pub evidence: Option<Evidence>,
@@ -439,4 +440,23 @@ pub enum WaiterEnd {
     PoolDeleted,
     /// Its job's key was blocked when its turn came.
     JobKeyFenced,
+    /// As `Granted`, in a shared pool.
+    Served {
+        /// The worker.
+        worker: WorkerId,
+        /// The epoch.
+        epoch: Token,
+        /// Why it was its turn.
+        grounds: Box<Grounds>,
+    },
+}
+
+impl WaiterEnd {
+    /// The lease that it got; of several the first.
+    pub const fn granted(&self) -> Option<(&WorkerId, Token)> {
+        match self {
+            Self::Granted { worker, epoch } | Self::Served { worker, epoch, .. } => Some((worker, *epoch)),
+            Self::Cancelled | Self::Dropped | Self::Expired | Self::PoolDeleted | Self::JobKeyFenced => None,
+        }
+    }
 }

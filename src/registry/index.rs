@@ -17,6 +17,7 @@ use crate::limits;
 use crate::needs::Absence;
 use crate::queue::coming;
 use crate::selector::Labels;
+use crate::sharing::index::ShareIndex;
 use crate::time::LogTime;
 use crate::waiter::{Place, QueueKey, Waiter};
 use crate::warm::WarmIndex;
@@ -44,6 +45,8 @@ pub(crate) struct Index {
     pub(crate) sessions: BTreeMap<SessionId, AgentId>,
     pub(crate) agent_workers: BTreeMap<AgentId, BTreeSet<WorkerId>>,
     pub(crate) pools: BTreeMap<PoolId, PoolIndex>,
+    /// Of the pools that have `share_by`, `make_way` or limits.
+    pub(crate) shares: BTreeMap<PoolId, ShareIndex>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// Accounts that end.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,

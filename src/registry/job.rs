@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{AccountId, AgentId, JobId, SecretHash, Token, WaiterId, WorkerId};
+use crate::id::{AccountId, AgentId, JobId, Revision, SecretHash, Token, WaiterId, WorkerId};
 use crate::lease::{JobOutcome, Lease};
 use crate::limits;
 use crate::selector::Labels;
@@ -47,6 +47,8 @@ pub struct EndedJob {
     pub agent: AgentId,
     /// The name of that agent's host.
     pub host: Option<Arc<str>>,
+    /// The entry whose events say why it got the worker.
+    pub granted_in: Revision,
     /// The leader's wall clock when it got the worker.
     pub began_wall_ms: u64,
     /// And at its end.

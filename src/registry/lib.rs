@@ -21,6 +21,7 @@
 pub mod account;
 pub mod agent;
 mod apply;
+pub mod capacity;
 mod changes;
 mod check;
 mod chunks;
@@ -53,6 +54,7 @@ pub mod refusal;
 pub mod request;
 pub mod row;
 pub mod selector;
+pub mod sharing;
 mod slots;
 pub mod state;
 pub mod statistics;

@@ -115,6 +115,18 @@ pub const CACHES_LEVEL: u32 = 3;
 pub const ROOTS_LEVEL: u32 = 3;
 /// From this feature level on ended jobs are remembered, and jobs can be stopped and visited.
 pub const JOBS_LEVEL: u32 = 3;
+/// From this feature level on pools have `share_by`, `make_way` and limits, and what teams have had is counted.
+pub const SHARING_LEVEL: u32 = 3;
+/// Limits of a pool: each grant and each end of a lease is counted in all that apply.
+pub const LIMITS_PER_POOL_MAX: usize = 16;
+/// Teams of a pool whose use is counted by name.
+pub const TEAMS_PER_POOL_MAX: usize = 2_000;
+/// How long a job waits before another is asked to make way for it: in a busy pool some job ends sooner, and no work is lost.
+pub const MAKE_WAY_AFTER: Millis = Millis::secs(30);
+/// Waiters for which one command asks jobs to make way.
+pub const ASKERS_PER_COMMAND_MAX: u32 = 64;
+/// Bytes of a label's key, with its prefix.
+pub const LABEL_KEY_BYTES_MAX: usize = 317;
 /// How long a visit lasts.
 pub const VISIT: Millis = Millis::hours(1);
 /// Visits that a worker remembers, ended ones included: they are one row, which is written with each.

@@ -106,6 +106,12 @@ impl StateLoader {
             put(&mut state.warm, parts.worker(), row)
         } else if is(Tag::Visit) {
             put(&mut state.visits, parts.worker(), row)
+        } else if is(Tag::Since) {
+            put(&mut state.since, parts.number().map(WaiterId), row)
+        } else if is(Tag::Asked) {
+            put(&mut state.asked, parts.worker(), row)
+        } else if is(Tag::Usage) {
+            put(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row)
         } else {
             return None;
         })
@@ -197,6 +203,9 @@ impl State {
                 return Err(format!("waiter {id} of no pool {}", waiter.pool));
             }
             index.add_waiter(waiter, self.count_of(*id));
+        }
+        for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.spec.placement.sharing.is_set()) {
+            index.shares.insert(id.clone(), self.build_share(id, &index.pools[id], &pool.spec.placement.sharing));
         }
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {

@@ -153,12 +153,19 @@ impl State {
     fn waiting_needs(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let (mut found, mut served, mut first) = (Vec::new(), 0, None::<LogTime>);
-        for ((key, wanted), queue) in &index.wait_queues {
+        for ((key, several), queue) in &index.wait_queues {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
-            let (count, wanted) = (queue.waiters.len() as u64, u64::from(*wanted));
+            let (count, wanted) = (queue.waiters.len() as u64, u64::from(*several));
             if coming(&self.fitting_workers(pool, index, (key, queue))) >= wanted {
                 // Further workers are no help to who waits for this very one.
-                if key.0.is_none() {
+                // Nor to who makes way or is held back by a limit.
+                let share = self.index.shares.get(pool);
+                let open = share.map(|share| share.unheld(index, &(key.clone(), *several)));
+                let (count, waiter) = match open {
+                    Some((count, first)) => (count, first.and_then(|id| self.waiters.get(&id)).unwrap_or(waiter)),
+                    None => (count, waiter),
+                };
+                if key.0.is_none() && count > 0 {
                     served += count;
                     first = Some(first.map_or(waiter.queued_at, |first| first.min(waiter.queued_at)));
                 }

@@ -179,6 +179,11 @@ pub enum Outcome {
         /// The job's lease.
         epoch: Token,
     },
+    /// Jobs were asked to make way.
+    AskedToMakeWay {
+        /// For how many waiters.
+        waiters: u32,
+    },
 }
 
 /// A lease as it was given.
@@ -326,6 +331,7 @@ impl fmt::Display for Outcome {
             Self::WaiterEnded { waiter } => write!(f, "waiter ended {waiter}"),
             Self::GrantsMade { granted, more } => write!(f, "grants made {granted} more={more}"),
             Self::Trimmed { rows } => write!(f, "trimmed {rows}"),
+            Self::AskedToMakeWay { waiters } => write!(f, "asked to make way for {waiters}"),
             Self::DigestNoted => f.write_str("digest noted"),
             Self::Ticked => f.write_str("ticked"),
             Self::FeatureLevelRaised { level } => write!(f, "feature level {level}"),

@@ -52,7 +52,7 @@ pub mod bounds {
 pub struct PoolSpec {
     /// For people.
     pub description: String,
-    /// How a free worker is chosen, and what it keeps for its jobs.
+    /// Who goes first, how a free worker is chosen, and what it keeps for its jobs.
     pub placement: Placement,
     /// Highest priority of an acquire; higher ones count as this.
     pub priority_max: u32,
@@ -198,6 +198,7 @@ impl PoolSpec {
         if self.placement.cache_bytes.is_some_and(|bytes| bytes < bounds::CACHE_BYTES_MIN) {
             found.add("cache_bytes", "must be at least 1 MiB");
         }
+        self.placement.sharing.judge(&mut found);
         found.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
         found.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
         self.cleaning_violations(&mut found);

@@ -1,7 +1,7 @@
-//! The queue of a pool as those see it who wait: each waiter's place, who could serve it, and how many are before it.
+//! The queue of a pool as those see it who wait: each waiter's place, who could serve it, who goes first, and how long that may take.
 //!
-//! Pure functions of waiters in their order and of what their classes have. A queue may hold many thousands, so the waiters
-//! come from the durable copy's rows, and only what is counted by class is read in memory.
+//! A queue may hold many thousands, so the waiters come from the durable copy's rows. From memory comes only an [`Outlook`]: what is
+//! counted by class, team and limit. All of it is a forecast for the case that nobody else comes.
 //!
 //! Never here: granting workers, see `apply/grants.rs`.
 
@@ -10,9 +10,18 @@ use std::sync::Arc;
 
 use crate::id::{PoolId, WorkerId};
 use crate::index::{PoolIndex, WaitQueue};
+use crate::limits;
+use crate::sharing::index::ByClass;
+use crate::sharing::{AppliedLimit, Counter, Party, Sharing, Team};
 use crate::state::State;
+use crate::time::{LogTime, Millis};
 use crate::waiter::{WaitKey, Waiter};
 use crate::worker::{StateKind, Worker};
+
+/// Teams that are named as going first.
+const RIVALS_NAMED: usize = 3;
+/// No wait is foretold from fewer leases.
+const LEASES_MEASURED_MIN: u64 = 3;
 
 /// The workers that could serve waiters with one key.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -39,19 +48,92 @@ pub(crate) fn coming(workers: &[u64; 7]) -> u64 {
     COMING.into_iter().map(|kind| workers[kind as usize]).sum()
 }
 
+/// A waiter, and how many workers it wants.
+pub type Wanting = (Waiter, u32);
+
 /// How a waiter stands among the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
-    /// Its place in its pool, from 1.
+    /// Its place in its pool by arrival and priority, from 1.
     pub place: u64,
-    /// How many before it could take a worker that fits it.
+    /// How many that could take a worker that fits it go first.
     pub ahead: u64,
+    /// Its team, where the pool has `share_by`.
+    pub team: Option<TeamStanding>,
+    /// It gets only what others leave.
+    pub makes_way: bool,
+    /// The limit that has no room for it.
+    pub held_back_by: Option<AppliedLimit>,
+    /// A job makes way for it, or will be asked to.
+    pub gets_way: bool,
+    /// How much longer it will wait, where that can be told.
+    pub expected: Option<Millis>,
+}
+
+/// How a waiter's team stands.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TeamStanding {
+    /// Its own; `jobs` are those that came earlier.
+    pub own: Rival,
+    /// The other teams of which the most go first.
+    pub others: Vec<Rival>,
+}
+
+/// A team whose jobs go first.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rival {
+    /// Its name.
+    pub team: Team,
+    /// How many it has of the workers that would do.
+    pub has: u64,
+    /// How many of its jobs go first.
+    pub jobs: u64,
+}
+
+/// What is counted in memory of a pool in which somebody waits.
+#[derive(Debug, Clone, Default)]
+pub struct Outlook {
+    /// The workers that fit each key for which somebody waits.
+    pub fitting: BTreeMap<WaitKey, Fitting>,
+    pub(crate) sharing: Sharing,
+    pub(crate) has: BTreeMap<Party, ByClass>,
+    used: BTreeMap<Counter, u64>,
+    /// How long leases have taken lately, by team.
+    usual: BTreeMap<Team, Millis>,
+    /// The same of all, for a team of which it is not known.
+    usual_of_all: Option<Millis>,
+    now: LogTime,
+    /// From asking a job to make way until it is gone, at most.
+    notice: Millis,
+}
+
+/// The waiters of one party that want the same and are not held back: their positions, each with the demand up to and with it.
+pub(crate) type Lines<'a> = BTreeMap<(Party, &'a WaitKey), Vec<(usize, Demand)>>;
+
+/// What some waiters want.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Demand {
+    jobs: u64,
+    pub(crate) workers: u64,
+    /// Milliseconds of workers, by the usual length of their leases; 0 while that is not known.
+    pub(crate) work: u64,
+}
+
+/// A party that has or wants workers that fit a key.
+struct Competitor<'a> {
+    party: &'a Party,
+    has: u64,
+    /// How long its leases take, in milliseconds.
+    usual: u64,
+    lines: Vec<&'a [(usize, Demand)]>,
 }
 
 impl State {
-    /// The workers that fit each key for which somebody waits in a pool.
-    pub fn fitting_by_key(&self, pool: &PoolId) -> BTreeMap<WaitKey, Fitting> {
-        let Some(index) = self.index.pools.get(pool) else { return BTreeMap::new() };
+    /// How a pool stands for those who wait in it.
+    pub fn outlook(&self, pool: &PoolId) -> Outlook {
+        let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {
+            return Outlook::default();
+        };
         let fitting = index.wait_queues.iter().map(|((key, _), queue)| {
             let classes = match &key.0 {
                 None => queue.classes.clone(),
@@ -59,7 +141,23 @@ impl State {
             };
             (key.clone(), Fitting { classes, workers: self.fitting_workers(pool, index, (key, queue)) })
         });
-        fitting.collect()
+        let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
+        let leases: u64 = measured.iter().map(|(_, (_, leases))| leases).sum();
+        let time: u64 = measured.iter().map(|(_, (usual, leases))| usual.0 * leases).sum();
+        let share = self.index.shares.get(pool);
+        let used = share.into_iter().flat_map(|share| {
+            share.wanted_counters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
+        });
+        Outlook {
+            fitting: fitting.collect(),
+            sharing: row.spec.placement.sharing.clone(),
+            has: share.map(|share| share.has.clone()).unwrap_or_default(),
+            used: used.collect(),
+            usual: measured.iter().map(|(team, (usual, _))| (Team::clone(team), *usual)).collect(),
+            usual_of_all: (leases >= LEASES_MEASURED_MIN).then(|| Millis(time / leases)),
+            now: self.log_time(),
+            notice: row.spec.lease.ttl,
+        }
     }
 
     /// How many workers fit the waiters of a queue, by state.
@@ -78,7 +176,7 @@ impl State {
     }
 
     /// The very worker that a queue is for, if there is one and it fits.
-    fn named(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
+    pub(crate) fn named(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
         let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() })?;
         queue.classes.contains(&worker.class).then_some(worker)
     }
@@ -93,21 +191,167 @@ fn are_rivals(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
     }
 }
 
-/// How `take` waiters stand after the first `skip` of a pool's whole queue, which is in its order.
-pub fn standings(queue: &[Waiter], fitting: &BTreeMap<WaitKey, Fitting>, skip: usize, take: usize) -> Vec<Standing> {
-    let mut before: BTreeMap<&WaitKey, u64> = BTreeMap::new();
-    let none = Fitting::default();
-    let of = |key: &WaitKey| fitting.get(key).unwrap_or(&none);
-    let mut found = Vec::new();
-    for (position, waiter) in queue.iter().take(skip.saturating_add(take)).enumerate() {
-        if position >= skip {
-            let own = (&waiter.key, of(&waiter.key));
-            let rivals = before.iter().filter(|&(&key, _)| are_rivals(own, (key, of(key))));
-            found.push(Standing { place: position as u64 + 1, ahead: rivals.map(|(_, count)| count).sum() });
-        }
-        *before.entry(&waiter.key).or_default() += 1;
+impl Outlook {
+    /// How the waiters at these positions of a pool's whole queue stand. The queue is in the order of their places.
+    pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
+        let (lines, mut held) = self.lines(queue);
+        let mut known = BTreeMap::new();
+        let standing = |position: usize| {
+            let waiter = &queue[position].0;
+            let party = self.sharing.party(&waiter.job_labels);
+            let competitors = known.entry(&waiter.key).or_insert_with(|| self.competitors(&lines, &waiter.key));
+            let mut standing = self.standing(competitors, (position, &queue[position]), &party);
+            if let Some(counter) = held.remove(&position) {
+                standing.held_back_by = Some(self.sharing.applied(&counter));
+                (standing.expected, standing.gets_way) = (None, false);
+            }
+            standing
+        };
+        positions.map(standing).collect()
     }
-    found
+
+    /// The lines, and by position those for which a limit has no room once all before them run.
+    pub(crate) fn lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
+        let (mut lines, mut held, mut used) = (Lines::new(), BTreeMap::new(), self.used.clone());
+        // Those that make way get the room that is left.
+        for makes_way in [false, true] {
+            let is_due = |(_, (waiter, _)): &(_, &Wanting)| self.sharing.makes_way(&waiter.job_labels) == makes_way;
+            for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
+                let (counters, wanted) = (self.sharing.counters(&waiter.job_labels), u64::from(*count));
+                let is_full =
+                    |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.bound(counter);
+                if let Some(full) = counters.iter().find(is_full) {
+                    held.insert(position, full.clone());
+                    continue;
+                }
+                if self.fitting.get(&waiter.key).is_some_and(|fitting| !fitting.is_stuck(*count)) {
+                    counters.iter().for_each(|counter| *used.entry(counter.clone()).or_default() += wanted);
+                }
+                let own = self.demand(waiter, *count);
+                let line = lines.entry((self.sharing.party(&waiter.job_labels), &waiter.key)).or_default();
+                line.push((position, line.last().map_or(own, |(_, before)| before.plus(own))));
+            }
+        }
+        (lines, held)
+    }
+
+    /// How many of these workers a party has.
+    pub(crate) fn has_of(&self, party: &Party, fitting: &Fitting) -> u64 {
+        let leases = self.has.get(party).into_iter().flatten();
+        leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
+    }
+
+    /// How many of them have a job that makes way.
+    pub(crate) fn yielding(&self, fitting: &Fitting) -> u64 {
+        let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
+        parties.map(|(party, _)| self.has_of(party, fitting)).sum()
+    }
+
+    /// How long a team's leases take, in milliseconds; 0 while that is not known.
+    fn usual(&self, team: &Team) -> u64 {
+        self.usual_of_all.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
+    }
+
+    fn demand(&self, waiter: &Waiter, count: u32) -> Demand {
+        let workers = u64::from(count);
+        Demand { jobs: 1, workers, work: workers * self.usual(&self.sharing.account(&waiter.job_labels)) }
+    }
+
+    fn competitors<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<Competitor<'a>> {
+        let none = Fitting::default();
+        let own = (key, self.fitting.get(key).unwrap_or(&none));
+        let rivals = self.fitting.iter().filter(|other| are_rivals(own, *other)).map(|(other, _)| other);
+        let rivals: BTreeSet<_> = rivals.chain([key]).collect();
+        let mut parties: BTreeMap<_, Vec<_>> = self.has.keys().map(|party| (party, Vec::new())).collect();
+        for ((party, _), line) in lines.iter().filter(|((_, key), _)| rivals.contains(key)) {
+            parties.entry(party).or_default().push(line.as_slice());
+        }
+        let competitor = |(party, lines): (&'a Party, _)| Competitor {
+            party,
+            has: self.has_of(party, own.1),
+            usual: self.usual(&party.team),
+            lines,
+        };
+        parties.into_iter().map(competitor).collect()
+    }
+
+    fn standing(
+        &self,
+        competitors: &[Competitor<'_>],
+        (position, wanting): (usize, &Wanting),
+        party: &Party,
+    ) -> Standing {
+        let ((waiter, count), none) = (wanting, Fitting::default());
+        let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
+        let earlier =
+            competitors.iter().find(|it| it.party == party).map(|own| own.before(position)).unwrap_or_default();
+        let own = Rival { team: party.team.clone(), has: self.has_of(party, fitting), jobs: earlier.jobs };
+        let others = || competitors.iter().filter(|other| other.party != party);
+        let mut first: Vec<_> =
+            others().filter_map(|other| other.goes_first(party, own.has + earlier.workers, position)).collect();
+        let ahead = earlier.jobs + first.iter().map(|(rival, _)| rival.jobs).sum::<u64>();
+        let wanted = earlier.plus(self.demand(waiter, *count));
+        let is_served = !party.makes_way && !fitting.is_stuck(*count);
+        let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
+        let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.yielding(fitting);
+        let by_way = (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.notice);
+        let rivals = others().filter(|other| !other.party.makes_way);
+        let in_turn =
+            (is_served && wanted.work > 0).then(|| expected((own.has, wanted), rivals, coming(&fitting.workers)));
+        let expected = in_turn.into_iter().chain(gets_way.then_some(by_way)).min();
+        first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
+        let others = first.into_iter().take(RIVALS_NAMED).map(|(rival, _)| rival).collect();
+        let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });
+        let place = position as u64 + 1;
+        Standing { place, ahead, team, makes_way: party.makes_way, held_back_by: None, gets_way, expected }
+    }
+}
+
+/// How long it takes until a team that `has` some workers has got those that are `wanted`: the work that is done until then, shared among
+/// the `workers` that would do.
+fn expected<'a>(
+    (has, wanted): (u64, Demand),
+    rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
+    workers: u64,
+) -> Millis {
+    let usual = wanted.work / wanted.workers;
+    // Each other team gets as much time as this one, less what it is ahead by, for as long as it has jobs.
+    let share = |rival: &Competitor<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
+    let work = wanted.work + rivals.clone().map(|rival| rival.before(usize::MAX).work.min(share(rival))).sum::<u64>();
+    // Longer jobs that run hold their workers beyond that.
+    let held = |rival: &Competitor<'_>| {
+        let longer = u128::from(rival.usual.saturating_sub(usual)) * u128::from(rival.usual.min(work / workers));
+        rival.has * u64::try_from(longer / u128::from(rival.usual.max(1))).unwrap_or(0)
+    };
+    Millis((work + rivals.map(held).sum::<u64>()) / workers)
+}
+
+impl Demand {
+    pub(crate) const fn plus(self, more: Self) -> Self {
+        Self { jobs: self.jobs + more.jobs, workers: self.workers + more.workers, work: self.work + more.work }
+    }
+}
+
+impl Competitor<'_> {
+    /// What its waiters before a position want.
+    fn before(&self, position: usize) -> Demand {
+        let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
+        before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
+    }
+
+    /// Its jobs that go before the waiter at a position, and their workers: as many as it gets until it has the `level` that the waiter's
+    /// party will have then.
+    fn goes_first(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
+        let (all, wins_ties) = (self.before(usize::MAX), self.before(position).jobs > 0);
+        let got = match (self.party.makes_way, party.makes_way) {
+            (true, false) => 0,
+            (false, true) => all.workers,
+            _ => all.workers.min((level + u64::from(wins_ties)).saturating_sub(self.has)),
+        };
+        let rival =
+            || Rival { team: self.party.team.clone(), has: self.has, jobs: (all.jobs * got).div_ceil(all.workers) };
+        (got > 0).then(|| (rival(), got))
+    }
 }
 
 #[cfg(test)]
@@ -115,8 +359,12 @@ mod tests {
     use super::*;
     use crate::id::{SecretHash, WaiterId};
     use crate::selector::{Condition, Requirement, Selector};
-    use crate::time::{LogTime, Millis};
     use crate::waiter::rank;
+
+    fn standings(queue: &[Waiter], fitting: &BTreeMap<WaitKey, Fitting>, skip: usize, take: usize) -> Vec<Standing> {
+        let queue: Vec<_> = queue.iter().map(|waiter| (waiter.clone(), 1)).collect();
+        Outlook { fitting: fitting.clone(), ..Outlook::default() }.standings(&queue, (skip..queue.len()).take(take))
+    }
 
     fn key(label: &str) -> WaitKey {
         let requirement = Requirement { key: label.into(), condition: Condition::Exists };

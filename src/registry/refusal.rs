@@ -372,6 +372,16 @@ pub enum Refusal {
         /// The bound.
         limit: u64,
     },
+    /// A limit of the pool has no room for the job, and the caller does not wait. The tables are unchanged.
+    #[error("a limit of pool {pool} holds the job back: {limit}")]
+    LimitReached {
+        /// The pool.
+        pool: PoolId,
+        /// The limit, in words.
+        limit: String,
+        /// How many acquires wait in the pool.
+        waiting: u64,
+    },
 }
 
 impl Refusal {

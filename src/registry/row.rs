@@ -73,6 +73,12 @@ pub enum Table {
     Team = 18,
     /// The last visits to a worker's jobs.
     Visit = 19,
+    /// The `since` of a team's line in a shared pool, by its first waiter.
+    Since = 20,
+    /// The waiter for which a worker's job was asked to make way.
+    Asked = 21,
+    /// What a team has had of a pool, by (pool, team).
+    Usage = 22,
     /// Cold: the events of an entry, by revision.
     Event = 32,
     /// Cold: returns by (worker, return).

@@ -61,6 +61,20 @@ impl Selector {
     pub fn matches(&self, labels: &Labels) -> bool {
         self.requirements.iter().all(|requirement| requirement.matches(labels))
     }
+
+    /// As people type it: `a=b` for one value, `a in (b,c)` for several.
+    pub fn typed(&self) -> String {
+        let requirement = |requirement: &Requirement| {
+            let only = |values: &BTreeSet<Arc<str>>| values.first().filter(|_| values.len() == 1).cloned();
+            match &requirement.condition {
+                Condition::In(values) => only(values).map(|value| format!("{}={value}", requirement.key)),
+                Condition::NotIn(values) => only(values).map(|value| format!("{}!={value}", requirement.key)),
+                Condition::Exists | Condition::DoesNotExist => None,
+            }
+            .unwrap_or_else(|| requirement.to_string())
+        };
+        self.requirements.iter().map(requirement).collect::<Vec<_>>().join(",")
+    }
 }
 
 impl Requirement {

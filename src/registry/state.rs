@@ -12,7 +12,7 @@
 //!
 //! Never here: decisions; those are in `apply`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::account::Account;
@@ -34,6 +34,8 @@ use crate::pool::{Pool, PoolSpec};
 use crate::request::{ClientRow, OutcomeRow};
 use crate::row::{RowError, Table as Tag};
 use crate::selector::{Labels, Selector};
+use crate::sharing::usage::Usage;
+use crate::sharing::{Counted, Team};
 use crate::statistics::Statistics;
 use crate::table::Table;
 use crate::time::LogTime;
@@ -46,7 +48,7 @@ macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits)
+            visits since asked usage)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -81,6 +83,13 @@ pub struct State {
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     /// The last visits to a worker's jobs, the oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
+    /// In shared pools: the `since` of a line, by its first waiter.
+    pub(crate) since: Table<WaiterId, LogTime>,
+    /// In shared pools: the waiter to which a worker is on its way.
+    pub(crate) asked: Table<WorkerId, WaiterId>,
+    pub(crate) usage: Table<(PoolId, Team), Usage>,
+    /// Shared pools in which the command that is being applied may have given somebody a turn; empty between commands.
+    pub(crate) unsettled: BTreeSet<PoolId>,
     pub(crate) cold: Cold,
     pub(crate) index: Index,
     /// Classes that fit a selector, by pool: a memory of answers, without influence on them.
@@ -142,6 +151,10 @@ impl Default for State {
             teams: Table::new(Tag::Team),
             warm: Table::new(Tag::Warm),
             visits: Table::new(Tag::Visit),
+            since: Table::new(Tag::Since),
+            asked: Table::new(Tag::Asked),
+            usage: Table::new(Tag::Usage),
+            unsettled: BTreeSet::new(),
             cold: Cold::default(),
             index: Index::default(),
             answers: BTreeMap::new(),
@@ -246,9 +259,14 @@ impl State {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
         let before = IndexKeys::of(worker);
+        // Most clusters have no shared pool.
+        let counted = (!self.index.shares.is_empty()).then(|| Counted::of(worker));
         let answer = change(worker);
         let after = IndexKeys::of(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
+        if let Some(counted) = counted {
+            self.share_worker(id, counted);
+        }
         if before != after {
             self.move_worker(id, Some(before), Some(after));
         }
@@ -268,6 +286,7 @@ impl State {
         let slot = self.workers.find(&id).expect("it was put a moment ago");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
         self.move_worker(&id, None, Some(after));
+        self.share_worker(&id, None);
     }
 
     /// Another agent has the worker from now on.
@@ -402,10 +421,16 @@ impl State {
         if count > 1 {
             self.counts.put(waiter.id, count);
         }
-        self.waiters.put(waiter.id, waiter);
+        let (id, pool) = (waiter.id, waiter.pool.clone());
+        self.waiters.put(id, waiter);
+        self.share_waiter(&pool, id, true);
     }
 
     pub(crate) fn remove_waiter(&mut self, id: WaiterId) -> Waiter {
+        if !self.index.shares.is_empty() {
+            let pool = self.waiters.get(&id).expect("only waiters that exist are removed").pool.clone();
+            self.share_waiter(&pool, id, false);
+        }
         let waiter = self.waiters.remove(&id).expect("only waiters that exist are removed");
         let count = self.counts.remove(&id).unwrap_or(1);
         self.index.remove_waiter(&waiter, count);
@@ -487,7 +512,9 @@ impl State {
     pub(crate) fn add_pool(&mut self, pool: Pool) {
         self.index.pools.insert(pool.id.clone(), Default::default());
         self.statistics.put(pool.id.clone(), Statistics::default());
-        self.pools.put(pool.id.clone(), pool);
+        let id = pool.id.clone();
+        self.pools.put(id.clone(), pool);
+        self.reshare(&id);
     }
 
     /// Marks a pool as deleted: it is emptied from now on.
@@ -503,6 +530,8 @@ impl State {
         self.index.closed.remove(id);
         self.index.suspended.retain(|(suspended_in, _)| suspended_in != id);
         self.statistics.remove(id);
+        self.index.shares.remove(id);
+        self.forget_usage(id);
         self.answers.remove(id);
         let index = self.index.pools.remove(id).expect("every pool has an index");
         let empty = index.classes.is_empty() && index.wait_queues.is_empty() && index.job_keys == 0;

@@ -23,6 +23,9 @@ use crate::worker::Offer;
 /// The label of a job that names its team. Where the job has an account, a replica sets it.
 pub const TEAM_LABEL: &str = "team";
 
+/// What the event of a grant says where the worker has had the job's caches lately.
+pub const WARM: &str = "warm";
+
 /// Whose caches a job gets: `KEY`, or `TEAM/KEY`. None for a job without a key. Neither part has a `/`.
 pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
     let key = spec.faults.key_of(job_labels)?;
@@ -48,6 +51,11 @@ impl CacheId {
 pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
 
 impl State {
+    /// Whether a worker remembers these caches.
+    pub(crate) fn has_had(&self, id: &WorkerId, cache: CacheId) -> bool {
+        self.warm.get(id).is_some_and(|caches| caches.contains(&cache))
+    }
+
     /// Has a worker that was just leased remember its job's caches.
     pub(crate) fn remember_cache(&mut self, id: &WorkerId, cache: CacheId) {
         let known = self.warm.get(id).map_or(&[][..], Vec::as_slice);

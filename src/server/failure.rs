@@ -218,6 +218,9 @@ fn detailed(failure: Failure, refusal: Refusal) -> Failure {
             let failure = failure.about("remuda.v1.Pool", name::pool_name(&pool));
             failure.with("selector", selector).with("waiting", waiting)
         }
+        Refusal::LimitReached { pool, limit, waiting } => {
+            failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("limit", limit).with("waiting", waiting)
+        }
         Refusal::JobKeyFenced { pool, key, workers } => {
             let failure = failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("job_key", key);
             failure.with("workers", workers.join(" "))

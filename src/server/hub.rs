@@ -264,6 +264,7 @@ fn key_of(event: &Event) -> Option<Key> {
         Fact::SessionEnded { session, .. } => Some(Key::Session(*session)),
         Fact::WaiterEnded { waiter, end, .. } => match end {
             WaiterEnd::Granted { .. }
+            | WaiterEnd::Served { .. }
             | WaiterEnd::Cancelled
             | WaiterEnd::Dropped
             | WaiterEnd::Expired

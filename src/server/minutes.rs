@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use remuda_registry::event::{ReturnResult, WaiterEnd};
+use remuda_registry::event::ReturnResult;
 use remuda_registry::limits::EVENTS_MAX;
 use remuda_registry::row;
 use remuda_registry::statistics::Durations;
@@ -147,7 +147,9 @@ fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
     let (mut found, mut ended) = (BTreeMap::new(), None);
     for event in events.iter().rev() {
         match &event.fact {
-            Fact::WaiterEnded { end: WaiterEnd::Granted { epoch, .. }, waited, .. } => ended = Some((*epoch, *waited)),
+            Fact::WaiterEnded { end, waited, .. } => {
+                ended = end.granted().map(|(_, epoch)| (epoch, *waited)).or(ended);
+            }
             Fact::Worker(moved) if moved.step == Some(Step::Acquire) => {
                 let waited = moved.epoch.zip(ended).filter(|(epoch, (first, _))| epoch >= first);
                 found.extend(waited.map(|(epoch, (_, waited))| (epoch, waited)));
@@ -334,6 +336,7 @@ fn told(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v
 
 #[cfg(test)]
 mod tests {
+    use remuda_registry::event::WaiterEnd;
     use remuda_registry::event::{ReturnEnded, WorkerMoved};
     use remuda_registry::worker::Cause;
     use remuda_registry::{AgentId, LogTime, WaiterId, WorkerId};

@@ -39,6 +39,8 @@ pub mod raft {
     }
 }
 
+pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
+
 /// The descriptors of `remuda.v1` and `remuda.agent.v1` with their imports, for reflection and for JSON.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/remuda.bin"));
 

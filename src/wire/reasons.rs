@@ -279,7 +279,7 @@ reasons! {
         "The workers of the pool have too many distinct sets of labels."
         "Move values that are unique to one worker from its labels to its annotations."
     NO_AVAILABLE_WORKER ResourceExhausted Absent 1000
-        "No matching worker is free."
+        "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."
     JOB_KEY_FENCED FailedPrecondition Absent 0
         "The job key is blocked because its jobs left too many workers dirty; the error names the workers."

@@ -61,20 +61,6 @@ pub enum SelectorError {
     },
 }
 
-/// A selector as people write it: `a=b` for one value, `a in (b,c)` for several.
-pub fn shown(selector: &Selector) -> String {
-    let requirement = |requirement: &Requirement| {
-        let only = |values: &BTreeSet<Arc<str>>| values.first().filter(|_| values.len() == 1).cloned();
-        match &requirement.condition {
-            Condition::In(values) => only(values).map(|value| format!("{}={value}", requirement.key)),
-            Condition::NotIn(values) => only(values).map(|value| format!("{}!={value}", requirement.key)),
-            Condition::Exists | Condition::DoesNotExist => None,
-        }
-        .unwrap_or_else(|| requirement.to_string())
-    };
-    selector.requirements.iter().map(requirement).collect::<Vec<_>>().join(",")
-}
-
 type Parsed<T> = Result<T, ErrMode<ContextError>>;
 
 /// Parses a selector.
@@ -331,7 +317,7 @@ mod tests {
             let text: String = (0..length).map(|_| PIECES[draw()]).collect();
             if let Ok(parsed) = parse(&text) {
                 accepted += 1;
-                assert_eq!(parse(&shown(&parsed)).as_ref(), Ok(&parsed), "{text:?}");
+                assert_eq!(parse(&parsed.typed()).as_ref(), Ok(&parsed), "{text:?}");
                 assert_eq!(parse(&parsed.to_string()), Ok(parsed), "{text:?}");
             }
         }

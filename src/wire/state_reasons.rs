@@ -36,14 +36,14 @@ pub fn with(reason: &str, detail: &str) -> String {
 }
 
 macro_rules! state_reasons {
-    ($($rows:ident $row:ident $type:ident $of:literal { $($variant:ident $name:ident $meaning:literal $remedy:literal)+ })+) => {
+    ($($rows:ident $row:ident $type:ident $of:literal { $($variant:ident $(| $same:ident)? $name:ident $meaning:literal $remedy:literal)+ })+) => {
         $(
             const $rows: &[StateReason] =
                 &[$(StateReason { name: stringify!($name), of: $of, meaning: $meaning, remedy: $remedy }),+];
 
             #[doc = concat!("The word ", $of, ".")]
             pub const fn $row(why: &$type) -> &'static str {
-                match why { $($type::$variant { .. } => stringify!($name)),+ }
+                match why { $($type::$variant { .. } $(| $type::$same { .. })? => stringify!($name)),+ }
             }
         )+
 
@@ -206,7 +206,7 @@ state_reasons! {
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
     }
     WAITS waiter_end WaiterEnd "of a waiting acquire that ended" {
-        Granted GRANTED "It got a worker." ""
+        Granted | Served GRANTED "It got a worker." ""
         Cancelled CANCELLED "Its client stopped waiting." ""
         Dropped DROPPED "No replica confirmed for 10 seconds that its client was still waiting." ""
         Expired EXPIRED

@@ -219,6 +219,7 @@ fn event_from(event: &v1::Event, agents: &BTreeMap<&str, &str>) -> Event {
         job: event.job_id.clone(),
         agent: agent.to_owned(),
         verdict: event.detail.split("; ").next().map(camel).unwrap_or_default(),
+        actor: String::new(),
         deadline: 0,
     }
 }

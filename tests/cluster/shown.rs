@@ -259,7 +259,7 @@ async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held>
         async move { client.ask_with(patience, request).await }
     });
     until("the acquire to wait", limits::WAIT, async || {
-        let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), read: None }).await?.stats;
+        let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
         Ok((pool(client).await?.waiting == 1 && stats.is_some_and(|stats| stats.waiting == 1)).then_some(()))
     })
     .await?;
@@ -314,7 +314,7 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
     ensure!(why.retry_at_ms == rests.since_log_ms + 60_000, "{why:?}");
     ensure!(rests.recovering == ["disk_free_bytes"], "{:?}", rests.recovering);
 
-    let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), read: None }).await?.stats;
+    let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
     let stats = stats.context("counters")?;
     let times =
         [stats.return_p50, stats.return_p99, stats.return_max].map(time).into_iter().collect::<Result<Vec<_>>>()?;
@@ -340,6 +340,7 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
         health_pass_permille: 666,
         reuse_permille: 500,
         returns_failed_by_reason: HashMap::from([(why.reason, 1)]),
+        ..Default::default()
     };
     ensure!(stats == expected, "{stats:?}\nis not {expected:?}");
     ensure!(pool(client).await?.workers == expected.workers, "the pool counts others");

@@ -125,3 +125,37 @@ def test_jobs_of_a_ci_system_are_found_by_their_repository(console, cluster):
     console.go("#/jobs?text=web.shop")
     console.shows("web.shop")
     assert ("build (1)" in console.text(), "web.blog" in console.text()) == (True, False)
+
+
+def test_a_shared_pool_shows_what_teams_have_and_why_each_job_waits(new_cluster, browser):
+    cluster = new_cluster("--replicas", "1", "--workers", "2")
+    limits = 'limits=[{jobs="db",workers=1}]'
+    cluster.run("pool", "update", "default", "--set", "share_by=team", "--set", limits)
+
+    def start(job, *labels):
+        flags = [word for label in labels for word in ("--job-label", label)]
+        cluster.start("run", "--job", job, "--wait", "5m", *flags, "--", "sleep", "600")
+
+    tab = browser.tab(cluster.console).go("#/pools/default")
+    start("web-1", "team=web", "db=yes")
+    start("web-2", "team=web")
+    for worker in ("default/w-1", "default/w-2"):
+        cluster.until(worker, "BUSY")
+    start("web-3", "team=web")
+    tab.shows("Team web has 2 and is next.")
+    start("load-1", "team=data", "db=yes")
+    start("ann-1", "team=ann")
+    tab.shows("Held back by a limit: at most 1 worker for db.")
+    tab.shows("Team web has 2; first go 1 of team ann (has none).")
+    assert tab.run("[...document.querySelectorAll('.line b')].map((job) => job.textContent)") == [
+        "ann-1",
+        "web-3",
+        "load-1",
+    ]
+    tab.shows("2 workers, 1 waiting")
+    tab.click(".line a", "ann-1")
+    tab.shows("Team ann has none and is next.")
+    cluster.run("stop", "web-2")
+    tab.shows("team ann had 0, and no team that waited had fewer")
+    assert not tab.problems
+    tab.close()

@@ -44,6 +44,7 @@ mod roots;
 mod services;
 mod sessions;
 mod several_devs;
+mod sharing;
 mod shell;
 mod statuses;
 mod together;

@@ -75,6 +75,9 @@ pub struct Event {
     pub job: String,
     /// The agent, or empty.
     pub agent: String,
+    /// Who ordered a drain, or empty.
+    #[serde(default)]
+    pub actor: String,
     /// How the run that the event closes was judged, in the product's words; empty where unknown.
     pub verdict: String,
     /// When the run that the event closes was late, in log time; zero where unknown.

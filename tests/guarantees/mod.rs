@@ -16,6 +16,7 @@ pub mod faithful_events;
 pub mod fenced;
 pub mod history;
 pub mod honest_answer;
+pub mod in_turn;
 pub mod linearizable;
 pub mod no_lost_worker;
 pub mod observed_clean;
@@ -62,7 +63,7 @@ impl Verdict {
 /// A promise's judge.
 pub type Judge = fn(&History) -> Verdict;
 
-/// All judges, in the order of the design.
+/// The judges of every history, in the order of the design. `in_turn` is for those with a shared pool.
 pub const ALL: [Judge; 13] = [
     single_holder::judge,
     one_door::judge,

@@ -19,6 +19,7 @@ use remuda_registry::{
     Token, WorkerId,
 };
 use remuda_tests::guarantees::history::{Answer, Call};
+use remuda_tests::guarantees::in_turn;
 
 use crate::cluster::{Ask, BRIEF, POOLS};
 use crate::operators;
@@ -186,10 +187,17 @@ impl World {
         let (selector, name) = self.wants();
         let longest = if pool == BRIEF { 30_000 } else { 9_000 };
         let wait = if self.rng.chance(600) { Millis(1_000 + self.rng.below(longest)) } else { Millis(0) };
+        let team = self.team(client, pool);
+        let name = name.or_else(|| self.coveted(team));
+        let any = selector == Selector::default() && name.is_none();
         let number = &self.clients[client];
         let job = format!("job-{client}-{}-{}", number.life, number.seq + 1);
-        let job_labels = self.job_labels(pool, &job);
-        let any = selector == Selector::default() && name.is_none();
+        let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
+        let mut job_labels = self.job_labels(pool, &job);
+        job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
+        let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long()) } else { wait };
+        // A limit may refuse it while workers are free.
+        let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
             pool: PoolId::from(pool),
             selector,
@@ -316,9 +324,10 @@ impl World {
             (Answer::Ok { .. }, Call::Acquire { job, .. }, Some(grant)) => {
                 let (worker, epoch) = (grant.worker, grant.epoch);
                 it.held = Some(Held { worker, epoch, job: job.clone() });
+                let least = if job.ends_with(in_turn::NIGHTLY) { self.long().0 } else { 0 };
                 self.timer(client, 1, ClientTimer::Renew { epoch });
                 self.timer(client, 2, ClientTimer::Execute { epoch });
-                let works = 300 + self.rng.below(6_000);
+                let works = least.max(300 + self.rng.below(6_000));
                 self.timer(client, works, ClientTimer::Done { epoch });
             }
             _ => self.rest(client),
@@ -333,7 +342,8 @@ impl World {
         };
         let request = RequestId::Numbered { client: it.id(), seq: asking.seq };
         let (not_after, below) = (LogTime(asking.not_after), asking.seq);
-        if !self.rng.chance(60) {
+        // Some must wait for long.
+        if !self.rng.chance(if self.shared { 10 } else { 60 }) {
             return false;
         }
         let call = Call::Cancel { acquire: request.to_string() };

@@ -187,6 +187,9 @@ impl World {
             let mut spec = Box::new(spec());
             // In one pool a worker is flapping before it can fail its probation.
             spec.maintenance.flaps = if pool == POOLS[1] { 2 } else { 0 };
+            if pool == POOLS[0] {
+                spec.placement.sharing = self.sharing();
+            }
             let pool = PoolId::from(pool);
             requests.push(Request::unmarked(Command::CreatePool { pool, spec, actor: "sim".into() }));
         }

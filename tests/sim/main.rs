@@ -26,6 +26,7 @@ mod record;
 #[path = "../../src/registry/tests/bench/rng.rs"]
 mod rng;
 mod rules;
+mod sharing;
 mod watcher;
 mod world;
 
@@ -37,7 +38,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use faults::Faults;
 use remuda_registry::worker::{Cause, Worker, WorkerState};
 use remuda_tests::guarantees::history::{Ending, History};
-use remuda_tests::guarantees::{Verdict, honest_answer, judge};
+use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge};
 use rules::Broken;
 use world::{Phase, World};
 
@@ -120,7 +121,8 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     let granted_fenced = std::mem::take(&mut world.record.granted_fenced);
     let mut history = std::mem::take(&mut world.record.history);
     history.watches = world.watchers.drain(..).map(|watcher| watcher.watch).collect();
-    let verdicts = judge(&history);
+    let mut verdicts = judge(&history);
+    verdicts.extend(world.shared.then(|| in_turn::judge(&history.events)));
     world.faults.answers_while_cut = honest_answer::answers_while_cut(&history).len() as u64;
     Run { history, verdicts, done, faults: world.faults, trace: world.trace, lively, granted_fenced }
 }
@@ -229,6 +231,19 @@ fn every_promise_holds_under_every_seed() {
     found.extend(faults::undone(&done, seeds.len() as u64));
     let shown = found.iter().take(20).cloned().collect::<Vec<_>>().join("\n");
     assert!(found.is_empty(), "{} violations; REMUDA_SEED=n runs one seed alone:\n{shown}", found.len());
+}
+
+#[test]
+fn every_promise_holds_in_a_shared_pool() {
+    let totals = Mutex::default();
+    let seeds =
+        number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
+    let found: Vec<_> = seeds.clone().flat_map(|seed| failures(seed, &totals)).collect();
+    let (_, judged, done) = totals.into_inner().expect("no thread panicked");
+    let asked = done.get("AskToMakeWay").copied().unwrap_or(0);
+    println!("{} facts judged by in_turn, {asked} times asked to make way", judged["in_turn"]);
+    assert!(found.is_empty(), "REMUDA_SEED=n runs one seed alone:\n{}", found.join("\n"));
+    assert!(asked >= seeds.count() as u64 / 4, "jobs were asked to make way only {asked} times");
 }
 
 #[test]

@@ -102,6 +102,7 @@ impl World {
             1 => Command::DeletePool { pool: PoolId::from(BRIEF), etag: None, actor },
             _ => {
                 let mut spec = Box::new(spec());
+                spec.placement.sharing = self.sharing();
                 spec.idle_check = self.rng.chance(500).then(|| Millis::secs(5));
                 spec.ready_max_age = Millis::secs(2 + self.rng.below(20));
                 Command::UpdatePool { pool: PoolId::from(POOLS[0]), spec, etag: None, actor }

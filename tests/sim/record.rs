@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use remuda_registry::event::Note;
 use remuda_registry::worker::{Cause, StateKind};
 use remuda_registry::{Event, Fact, Outcome, Refusal, Request, RequestId, WorkerId};
 use remuda_tests::guarantees::history::{
@@ -19,6 +20,8 @@ pub(crate) struct Record {
     pub(crate) done: BTreeMap<&'static str, u64>,
     /// When the run that an event closes was late.
     deadlines: BTreeMap<(u64, u32), u64>,
+    /// Jobs by their waiters.
+    waiters: BTreeMap<remuda_registry::WaiterId, String>,
     deeds: u64,
     /// The pool and key of each job that has one.
     pub(crate) keys: BTreeMap<String, (String, String)>,
@@ -84,6 +87,9 @@ impl Record {
                 && let Some(deadline) = late.get(&moved.worker)
             {
                 self.deadlines.insert((revision, ordinal), *deadline);
+            }
+            if let Fact::WaiterQueued { waiter, job, .. } = &event.fact {
+                self.waiters.insert(*waiter, job.to_string());
             }
             self.fence(revision, &event.fact);
             let judged = self.judged_event(revision, ordinal, event);
@@ -161,6 +167,10 @@ impl Record {
                 judged.verdict = moved.verdict.as_ref().map(ToString::to_string).unwrap_or_default();
             }
             Fact::SessionOpened { agent, .. } | Fact::SessionEnded { agent, .. } => judged.agent = agent.to_string(),
+            Fact::WorkerNoted { note: Note::Draining { actor, .. }, .. } => judged.actor = actor.to_string(),
+            Fact::WaiterQueued { waiter, .. } | Fact::WaiterEnded { waiter, .. } => {
+                judged.job = self.waiters.get(waiter).cloned().unwrap_or_default();
+            }
             Fact::WorkerNoted { .. }
             | Fact::ReturnEnded(..)
             | Fact::PoolCreated { .. }
@@ -171,8 +181,6 @@ impl Record {
             | Fact::ProbeSuspended { .. }
             | Fact::ProbeResumed { .. }
             | Fact::StepSuspect { .. }
-            | Fact::WaiterQueued { .. }
-            | Fact::WaiterEnded { .. }
             | Fact::Bootstrapped { .. }
             | Fact::FeatureLevelRaised { .. }
             | Fact::DigestAgreed { .. }

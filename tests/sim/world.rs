@@ -147,6 +147,8 @@ pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) rng: Rng,
     pub(crate) phase: Phase,
+    /// The first pool is shared among teams.
+    pub(crate) shared: bool,
     pub(crate) broken: Option<Broken>,
     pub(crate) cluster: Cluster,
     pub(crate) agents: Vec<Agent>,
@@ -168,6 +170,7 @@ impl World {
             now: 0,
             rng: Rng::new(seed),
             phase: Phase::Safety,
+            shared: seed >= crate::sharing::SEEDS.start,
             broken,
             cluster: Cluster::new(),
             agents: (0..AGENTS).map(Agent::new).collect(),

@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use remuda_tests::guarantees::history::{History, Op, Removal, Watch, WatchItem};
 use remuda_tests::guarantees::{self, Verdict};
 
+use crate::cluster::SHARED;
 use crate::details::Detail;
 use crate::dump::Logs;
 use crate::store::Endings;
+use crate::trial::pool_of;
 use crate::verdict::Finding;
 
 /// A promise that needs what only the simulation has: deeds on workers' hosts.
@@ -74,7 +76,9 @@ pub(super) fn judge(
         forgotten,
         ..History::default()
     };
-    let verdicts = guarantees::judge(&history);
+    let mut verdicts = guarantees::judge(&history);
+    let is_shared = history.events.iter().any(|event| pool_of(&event.worker) == SHARED);
+    verdicts.extend(is_shared.then(|| guarantees::in_turn::judge(&history.events)));
     let shown = |verdict: &Verdict| match verdict.promise {
         NEEDS_SIMULATION => false,
         NEEDS_ISOLATION => isolated || verdict.judged > 0,

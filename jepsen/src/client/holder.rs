@@ -24,7 +24,7 @@ impl Worker {
     pub(super) async fn hold(&mut self) -> Result<()> {
         let ttl = u32::try_from(self.stream.between(TTLS.0, TTLS.1))?;
         let wait_ms = if self.stream.chance(500) { WAIT } else { 0 };
-        self.acquire(Demand { pool: POOL, wait_ms, ttl }).await?;
+        self.acquire(Demand { pool: POOL, wait_ms, ttl, team: None }).await?;
         let until = Instant::now() + Duration::from_millis(self.stream.between(HOLDS.0, HOLDS.1));
         while let Some(held) = self.held.clone()
             && Instant::now() < until
@@ -36,7 +36,7 @@ impl Worker {
         self.fulfil_return().await
     }
 
-    async fn fulfil_return(&mut self) -> Result<()> {
+    pub(super) async fn fulfil_return(&mut self) -> Result<()> {
         match self.held.take() {
             Some(held) => self.give_back(held).await,
             None => Ok(()),

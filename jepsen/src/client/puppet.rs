@@ -27,14 +27,14 @@ pub(super) struct Puppet {
     /// The number of its worker. One that is worn out is followed by the next.
     number: u64,
     incarnation: u64,
-    session: u64,
+    pub(super) session: u64,
 }
 
 impl Worker {
     /// A part of its worker's life: from a cleaning to the next.
     pub(super) async fn play(&mut self) -> Result<()> {
         let worker = format!("pools/{PUPPETS}/workers/v-{}", self.puppet.number);
-        if !self.open(&worker).await? {
+        if !self.open(AGENT, std::slice::from_ref(&worker)).await? {
             return Ok(());
         }
         if let Some((Condition::Cleaning, run)) = self.see(worker.clone()).await? {
@@ -42,7 +42,7 @@ impl Worker {
         }
         match self.look_at(worker).await? {
             Some(Condition::Available) => {
-                self.acquire(Demand { pool: PUPPETS, wait_ms: 0, ttl: 0 }).await?;
+                self.acquire(Demand { pool: PUPPETS, wait_ms: 0, ttl: 0, team: None }).await?;
                 match self.held.take() {
                     Some(held) => self.give_back(held).await,
                     None => Ok(()),
@@ -59,30 +59,33 @@ impl Worker {
     /// Cleans a worker whose open run is known, by way of a new session and a new run.
     async fn clean(&mut self, worker: &str, old: u64) -> Result<()> {
         let before = self.puppet.session;
-        if !self.open(worker).await? {
+        if !self.open(AGENT, &[worker.to_owned()]).await? {
             return Ok(());
         }
         let Some((Condition::Cleaning, run)) = self.see(worker.to_owned()).await? else { return Ok(()) };
         let session = self.puppet.session;
-        self.report(worker, old, session, 1).await?;
-        self.report(worker, run, before, 1).await?;
-        self.report(worker, run, session, 1).await?;
-        self.report(worker, run, session, 2).await
+        self.report(AGENT, worker, (old, session), 1).await?;
+        self.report(AGENT, worker, (run, before), 1).await?;
+        self.report(AGENT, worker, (run, session), 1).await?;
+        self.report(AGENT, worker, (run, session), 2).await
     }
 
     /// Opens the next session; whether that was answered.
-    async fn open(&mut self, worker: &str) -> Result<bool> {
+    pub(super) async fn open(&mut self, agent: &str, workers: &[String]) -> Result<bool> {
         self.puppet.incarnation += 1;
         let incarnation = self.puppet.incarnation;
-        let call = Call::Open { agent: AGENT.into(), incarnation };
+        let call = Call::Open { agent: agent.into(), incarnation };
         let request = v1::OpenSessionRequest {
-            agent_id: AGENT.into(),
+            agent_id: agent.into(),
             agent_key: vec![7; 32],
             incarnation,
             machine_id: "puppet-machine".into(),
             boot_id: "puppet-boot".into(),
             execution_endpoint: "http://127.0.0.1:9".into(),
-            workers: vec![v1::SessionWorker { name: worker.into(), ..Default::default() }],
+            workers: workers
+                .iter()
+                .map(|name| v1::SessionWorker { name: name.clone(), ..Default::default() })
+                .collect(),
             ..Default::default()
         };
         self.invoke(&call)?;
@@ -100,9 +103,15 @@ impl Worker {
     }
 
     /// Reports a run as clean, for the `attempt`th time.
-    async fn report(&mut self, worker: &str, run: u64, session: u64, attempt: u32) -> Result<()> {
+    pub(super) async fn report(
+        &mut self,
+        agent: &str,
+        worker: &str,
+        (run, session): (u64, u64),
+        attempt: u32,
+    ) -> Result<()> {
         let call = Call::Report { worker: bare(worker), run, session, clean: true, declared: false };
-        let (agent_id, receipt) = (AGENT.into(), Some(receipt()));
+        let (agent_id, receipt) = (agent.into(), Some(receipt()));
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
         let (answer, node) = match self.client.ask_with(self.patience().with_effect(), request).await {

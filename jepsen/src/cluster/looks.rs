@@ -83,7 +83,7 @@ impl Cluster {
 
     /// How many health checks passed and failed so far.
     pub(crate) async fn checks(&self) -> Result<(u64, u64)> {
-        let request = v1::GetPoolStatsRequest { name: format!("pools/{POOL}"), read: None };
+        let request = v1::GetPoolStatsRequest { name: format!("pools/{POOL}"), ..Default::default() };
         let stats = self.client.ask(request).await?.stats.context("a pool has figures")?;
         Ok((stats.health_passed, stats.health_failed))
     }

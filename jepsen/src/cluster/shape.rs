@@ -306,6 +306,22 @@ pub(super) fn puppets() -> v1::PoolSpec {
     v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: PUPPET_USES, ..Default::default() }
 }
 
+/// The same, with the settings that `in_turn` judges by.
+pub(super) fn shared() -> v1::PoolSpec {
+    use remuda_tests::guarantees::in_turn::{LABEL, LIMIT, LIMITED, NIGHTLY};
+    let limits = vec![v1::Limit { jobs: format!("{LABEL}={LIMITED}"), workers: LIMIT, ..Default::default() }];
+    // Its agent replaces runs all the time, and there is no operator.
+    let cleaning = puppets().cleaning.map(|cleaning| v1::CleaningSettings { attempts: 100, ..cleaning });
+    v1::PoolSpec {
+        share_by: LABEL.into(),
+        make_way: format!("{LABEL}={NIGHTLY}"),
+        limits,
+        cleaning,
+        max_uses: 0,
+        ..puppets()
+    }
+}
+
 /// Whether an executable has failpoints. A release build does not even have the variable's name in it.
 pub(crate) fn has_failpoints(remuda: &Path) -> Result<bool> {
     let mut grep = Command::new("grep");

@@ -28,6 +28,8 @@ pub(crate) enum Workload {
     Drain,
     /// Reads that may be stale, at every replica.
     FollowerRead,
+    /// Beside the others, teams in a pool with `share_by`, a limit and `make_way`.
+    Share,
 }
 
 /// What a client is there for.
@@ -59,6 +61,10 @@ pub(crate) enum Role {
     Puppet,
     /// It has an account of its own, which is removed while it is at work.
     Guest,
+    /// It is the agent of the shared pool.
+    Tender,
+    /// It runs jobs of this team there.
+    Sharer(usize),
 }
 
 /// Operators at most. Each has workers of its own, so that none undoes what another has just done.
@@ -87,7 +93,7 @@ pub(crate) fn standing(quick: bool) -> Vec<Role> {
 fn role(workload: Workload, place: u64, replicas: u64) -> Role {
     let one_of_two = |role: Role| if place.is_multiple_of(2) { role } else { Role::Patient };
     match workload {
-        Workload::Lease | Workload::Watch => Role::Patient,
+        Workload::Lease | Workload::Watch | Workload::Share => Role::Patient,
         Workload::Pool => Role::Crowd,
         Workload::Cycle => Role::Follower,
         Workload::Retry => one_of_two(Role::Repeater),
@@ -136,6 +142,10 @@ pub(crate) enum Wish {
     Play,
     /// To call under an account until that is removed, and some time longer.
     Visit,
+    /// To clean the workers of the shared pool.
+    Tend,
+    /// To run a job of this team there.
+    Share(usize),
 }
 
 /// What a client that holds a worker wants next; `had`: it remembers an ended lease.
@@ -149,6 +159,8 @@ pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> W
         (Role::Lister, _) => Wish::List,
         (Role::Puppet, _) => Wish::Play,
         (Role::Guest, _) => Wish::Visit,
+        (Role::Tender, _) => Wish::Tend,
+        (Role::Sharer(team), _) => Wish::Share(team),
         (Role::Crowd, true) => *stream.weighted(&[(200, Wish::Renew), (700, Wish::Return), (stale, Wish::RenewStale)]),
         (Role::Crowd, false) => *stream.weighted(&[
             (500, Wish::Acquire),

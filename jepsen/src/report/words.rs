@@ -7,7 +7,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// What each judge holds to be true.
-const PROMISES: [(&str, &str); 23] = [
+const PROMISES: [(&str, &str); 24] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -21,6 +21,7 @@ const PROMISES: [(&str, &str); 23] = [
     ("resumed_return", "A return goes on where it was under the next leader."),
     ("observed_clean", "A worker counts as clean once it was seen to be clean."),
     ("access_ends", "Whoever lost an account is refused everywhere, and nobody else."),
+    ("in_turn", "In a shared pool the team with the fewest goes first, within its limits."),
     ("witness", "Every answer is true at the revision that it names."),
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
     ("details", "Leases last as long as was said, and workers are as they were shown."),

@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use remuda_client::{Client, Error, Paged as _};
+use remuda_wire::MAKE_WAY_ACTOR;
 use remuda_wire::reasons;
 use remuda_wire::v1::{
     Job, ListEndedJobsRequest, ListWaitersRequest, ListWorkersRequest, Role, Waiter, WhoAmIRequest, Worker, job, worker,
@@ -156,18 +157,32 @@ async fn live(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
     Ok(waiting)
 }
 
+/// The jobs that run in a pool and match a selector, each once for each of its workers.
+pub(crate) async fn running_with(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
+    let (selector, running) = (remuda_wire::selector::parse(jobs).ok()?, running_in(client, pool).await.ok()?);
+    let labels = |job: &Found| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
+    let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(Found::name).collect();
+    names.sort_unstable();
+    Some(names.into_iter().map(str::to_owned).collect())
+}
+
 async fn live_in(client: &Client, pool: &str) -> Result<(Vec<Found>, Vec<Found>), Error> {
     let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
-    let waiters = match queue {
+    let mut waiters = match queue {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
             crate::streams::note("remuda: replicas of release 0.1.0 do not say which jobs wait");
             Vec::new()
         }
         queue => queue?.waiters,
     };
+    waiters.sort_by_key(crate::waiting::order);
+    Ok((waiters.into_iter().map(Found::Waiting).collect(), running_in(client, pool).await?))
+}
+
+async fn running_in(client: &Client, pool: &str) -> Result<Vec<Found>, Error> {
     let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
-    Ok((waiters.into_iter().map(Found::Waiting).collect(), busy.workers.into_iter().filter_map(running).collect()))
+    Ok(busy.workers.into_iter().filter_map(running).collect())
 }
 
 fn running(mut worker: Worker) -> Option<Found> {
@@ -175,6 +190,7 @@ fn running(mut worker: Worker) -> Option<Found> {
     let about = match &worker.cordon {
         _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
         _ if lease.agent_silent => "its host does not answer".to_owned(),
+        Some(cordon) if cordon.actor == MAKE_WAY_ACTOR => format!("is about to make way {}", cordon.reason),
         Some(cordon) if cordon.drain_deadline_ms > 0 => format!("is to be stopped: {} drains its worker", cordon.actor),
         _ => String::new(),
     };

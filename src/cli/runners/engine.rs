@@ -293,7 +293,7 @@ impl<S: Source> Engine<S> {
 
     /// The pool's workers that are or will be free for jobs; at least one, so that jobs wait where people see them.
     async fn workers(&self) -> Option<usize> {
-        let request = GetPoolStatsRequest { name: self.settings.pool.clone(), read: None };
+        let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
         let counts = self.client.ask_with(Patience::once(TICK), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
     }

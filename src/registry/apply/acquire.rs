@@ -1,8 +1,8 @@
 //! Acquire, wait, cancel.
 //!
 //! An acquire gets a free worker at once, else it waits. A worker that looks idle is not free for it if it is Ready and not
-//! Available (under a cordon), if its labels or its name do not fit, or if earlier acquires have not had their turn: one that
-//! wants several workers gets them all at once, and until then those that fit are kept for it.
+//! Available (under a cordon), if its labels or its name do not fit, if a limit holds the job back, or if earlier acquires have not
+//! had their turn: one that wants several workers gets them all at once, and until then those that fit are kept for it.
 //!
 //! Invariants
 //! * An acquire queues behind the grants that are pending in its pool.
@@ -54,7 +54,9 @@ impl Entry<'_> {
         let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
         self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.place(acquire, &spec);
-        let free = if pending { None } else { self.choose(acquire, count, place, &spec) };
+        let held_back = self.held_back(acquire, count, place)?;
+        let asker = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
+        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, asker, &spec) };
         let free = free.filter(|_| !self.moment.revision.0.is_multiple_of(32) || !self.state.acts(Mutant::FalseEmpty));
         if let Some(workers) = free {
             // The answer to a request with many leases is kept for a time, not until they are renewed.
@@ -72,6 +74,7 @@ impl Entry<'_> {
             return Ok(Outcome::Granted(grant));
         }
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
+        held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
         self.judge_queue(acquire, &key)?;
         Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
     }

@@ -51,6 +51,8 @@ pub(super) struct StepDetail {
     pub(super) attempt: Option<u32>,
     pub(super) return_id: Option<Token>,
     pub(super) audit: Option<AuditInfo>,
+    /// Where no operator has said why.
+    pub(super) because: Option<Arc<str>>,
     pub(super) evidence: Option<Evidence>,
 }
 
@@ -181,7 +183,7 @@ impl<'a> Entry<'a> {
             session,
             elapsed,
             actor,
-            because,
+            because: because.or(detail.because),
             evidence: detail.evidence,
         })));
         left

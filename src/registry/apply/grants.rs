@@ -1,7 +1,8 @@
 //! Grants: who gets which worker.
 //!
 //! The choice is made here, from the order of the free workers of each class that fits, and never by looking through
-//! workers or waiters. A freed worker asks only the heads of the queues that its class fits.
+//! workers or waiters. A freed worker asks only the heads of the queues that its class fits. Shared pools have another order of
+//! waiters: see `turns.rs`.
 //!
 //! In its turn an acquire of several workers keeps those that fit, until there are enough. Others get them once it waits no
 //! more, or once fewer than it wants are free, in use or being cleaned.
@@ -25,14 +26,18 @@ use crate::pool::{PoolSpec, bounds};
 use crate::refusal::Refusal;
 use crate::request::Record;
 use crate::selector::{Labels, Selector};
+use crate::sharing::Turn;
 use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::waiter::{Place, QueueKey, Waiter};
-use crate::warm::CacheId;
-use crate::worker::{StateKind, Step, WorkerState};
+use crate::warm::{CacheId, WARM};
+use crate::worker::{Offer, StateKind, Step, WorkerState};
 
 use super::acquire::WaiterEnding;
 use super::entry::{Entry, StepDetail};
+
+/// Whether who asks makes way, and its place.
+type Asker = (bool, Place);
 
 /// Who gets a worker, and how.
 pub(super) struct Holder {
@@ -52,7 +57,7 @@ impl Entry<'_> {
         &mut self,
         acquire: &AcquireWorker,
         count: u32,
-        place: Place,
+        place: Asker,
         spec: &PoolSpec,
     ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
@@ -83,7 +88,8 @@ impl Entry<'_> {
         let spec = self.spec(id);
         let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
         let epoch = self.state.draw();
-        let first = if holder.immediate { holder.ttl } else { bounds::CLAIM };
+        let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
+        let first = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let (served, probation) = (worker.uses > 0, worker.failures().probation > 0);
         let lease = Lease {
@@ -95,7 +101,7 @@ impl Entry<'_> {
             request: holder.request,
             granted: self.moment,
             deadline: ends_by.min(self.now() + first),
-            ttl: holder.ttl,
+            ttl,
             ends_by,
             claimed: holder.immediate,
             renewed_at: None,
@@ -105,7 +111,8 @@ impl Entry<'_> {
         let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
         statistics.leases += 1;
         statistics.leases_reused += u64::from(served);
-        let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), ..StepDetail::default() };
+        let because = cache.filter(|cache| self.state.has_had(id, *cache)).map(|_| WARM.into());
+        let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), because, ..StepDetail::default() };
         self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
         if let Some(cache) = cache {
             self.state.remember_cache(id, cache);
@@ -116,6 +123,9 @@ impl Entry<'_> {
     /// Lends a worker that has become Available to the first waiter that it fits. One that wants several has it kept until
     /// there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
+        if self.state.index.shares.contains_key(&id.pool) {
+            return self.serve_in_turn(id);
+        }
         while let Some(place) = self.first_for(id) {
             let count = self.state.count_of(place.1);
             if count > 1 {
@@ -130,7 +140,7 @@ impl Entry<'_> {
                 self.state.set_grants_pending(&id.pool, true);
                 return;
             }
-            if self.grant_waiter(std::slice::from_ref(id), place.1) {
+            if self.grant_waiter(std::slice::from_ref(id), place.1, None) {
                 return;
             }
         }
@@ -152,7 +162,7 @@ impl Entry<'_> {
 
     /// Grants a waiter as many workers as it wants. False: its job's key has been blocked meanwhile, and it ends without; that
     /// counts among the entry's grants, so that its work stays bounded.
-    fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId) -> bool {
+    pub(super) fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId, turn: Option<Turn>) -> bool {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
             self.state.waiters.get(&waiter).expect("queues list only waiters that exist");
@@ -160,6 +170,7 @@ impl Entry<'_> {
             self.end_waiter(waiter, WaiterEnding::KeyBlocked(Box::new(refusal)));
             return false;
         }
+        let count = self.state.count_of(waiter);
         let waiter = self.state.remove_waiter(waiter);
         let several = workers.len() > 1;
         let mut leases = Vec::with_capacity(workers.len());
@@ -184,7 +195,10 @@ impl Entry<'_> {
             }
         }
         let waited = self.now().since(waiter.queued_at);
-        let end = WaiterEnd::Granted { worker, epoch };
+        let end = match turn {
+            Some(turn) => WaiterEnd::Served { worker, epoch, grounds: Box::new(self.served(&waiter, count, turn)) },
+            None => WaiterEnd::Granted { worker, epoch },
+        };
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: waiter.id, request: waiter.request, end, waited });
         true
     }
@@ -231,7 +245,14 @@ impl Entry<'_> {
     }
 
     /// Grants the waiters of a pool what is free, in their order: how many, and whether this entry could not grant all.
-    fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
+    pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
+        let is_shared = self.state.index.shares.contains_key(pool);
+        let (granted, more) = if is_shared { self.serve_all_in_turn(pool) } else { self.serve_by_place(pool) };
+        self.state.set_grants_pending(pool, more);
+        (granted, more)
+    }
+
+    fn serve_by_place(&mut self, pool: &PoolId) -> (u32, bool) {
         let index = self.state.index.pools.get(pool).expect("every pool has an index");
         let head = |(key, queue): (&QueueKey, &WaitQueue)| Some((*queue.waiters.first()?, key.clone()));
         let mut heads: BTreeSet<_> = index.wait_queues.iter().filter_map(head).collect();
@@ -244,15 +265,13 @@ impl Entry<'_> {
                 heads.insert((place, key));
                 break;
             }
-            granted += u32::from(self.grant_waiter(&workers, place.1));
+            granted += u32::from(self.grant_waiter(&workers, place.1, None));
             let index = self.state.index.pools.get(pool).expect("every pool has an index");
             if let Some(next) = index.wait_queues.get(&key).and_then(|queue| queue.waiters.first()) {
                 heads.insert((*next, key));
             }
         }
-        let more = heads.into_iter().any(|(place, key)| self.state.free_for(pool, &key, place).is_some());
-        self.state.set_grants_pending(pool, more);
-        (granted, more)
+        (granted, heads.into_iter().any(|(place, key)| self.state.free_for(pool, &key, place).is_some()))
     }
 }
 
@@ -263,27 +282,31 @@ impl State {
     }
 
     /// Whether workers are free in a pool in which somebody waits. Then they fit nobody who waits, or are kept.
-    fn has_kept(&self, pool: &PoolId) -> bool {
+    pub(super) fn has_kept(&self, pool: &PoolId) -> bool {
         let index = self.index.pools.get(pool);
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
     /// Whether who has this place goes first to the free workers of a class. A waiter is before it only where that, or one
     /// before that, wants several workers and has not enough yet.
-    fn goes_first(&self, index: &PoolIndex, class: u32, place: Place) -> bool {
+    fn goes_first(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Asker) -> bool {
         if self.counts.len() == 0 {
             return true;
         }
         // The first that is found will do: who asks now is behind most who wait.
         let mut keys = index.classes.get(&class).into_iter().flat_map(|class| &class.wait_keys);
-        keys.all(|key| index.first_in_turn(key).is_none_or(|first| first >= place))
+        let Some(share) = self.index.shares.get(pool) else {
+            return keys.all(|key| index.first_in_turn(key).is_none_or(|first| first >= place));
+        };
+        // It queues behind them, and is served in the same entry if its turn is earlier.
+        keys.all(|key| !(share.is_open(index, key, false) || (makes_way && share.is_open(index, key, true))))
     }
 
     /// Whether one worker is free, fits, and is kept for nobody who goes first.
-    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Place) -> bool {
+    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Asker) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.goes_first(index, worker.class, place)
+        free && self.goes_first((&id.pool, index), worker.class, place)
     }
 
     /// The first free workers of these classes, as many as are wanted; none where there are fewer for this place.
@@ -291,7 +314,7 @@ impl State {
         &self,
         pool: &PoolId,
         classes: impl Iterator<Item = &'a u32>,
-        place: Place,
+        place: Asker,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
@@ -299,14 +322,14 @@ impl State {
         first_free(
             pool,
             index,
-            classes.filter(|class| has_free(class) && self.goes_first(index, **class, place)),
+            classes.filter(|class| has_free(class) && self.goes_first((pool, index), **class, place)),
             count,
         )
     }
 
-    /// The free workers for the first waiter of a queue, as many as it wants.
+    /// The free workers for the first waiter of a queue of a pool that is not shared, as many as it wants.
     pub(crate) fn free_for(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
-        let ((name, selector), count) = key;
+        let (((name, selector), count), place) = (key, (false, place));
         if let Some(name) = name {
             let id = WorkerId { pool: pool.clone(), name: name.clone() };
             return self.is_free_for(&id, selector, place).then(|| vec![id]);
@@ -323,6 +346,10 @@ pub(super) fn first_free<'a>(
     classes: impl Iterator<Item = &'a u32>,
     count: usize,
 ) -> Option<Vec<WorkerId>> {
+    let id = |(_, name): &(Offer, Arc<str>)| WorkerId { pool: pool.clone(), name: name.clone() };
+    if count == 1 {
+        return classes.filter_map(|class| index.classes[class].free.first()).min().map(|first| vec![id(first)]);
+    }
     let mut first: Vec<_> = classes.flat_map(|class| index.classes[class].free.iter().take(count)).collect();
     if first.len() < count {
         return None;
@@ -333,5 +360,5 @@ pub(super) fn first_free<'a>(
         first.truncate(count);
     }
     first.sort_unstable();
-    Some(first.into_iter().map(|(_, name)| WorkerId { pool: pool.clone(), name: name.clone() }).collect())
+    Some(first.into_iter().map(id).collect())
 }

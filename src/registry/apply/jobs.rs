@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
 use crate::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
+use crate::lease::JobOutcome;
 use crate::limits;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -26,7 +27,9 @@ impl Entry<'_> {
         }
         let worker = self.state.workers.get(id)?;
         let lease = worker.lease()?;
-        let end = match &ending.audit {
+        let gave_up = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
+        let asked = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| gave_up);
+        let end = match ending.audit.as_ref().or(asked) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
             None => JobEnd::of(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
@@ -40,6 +43,7 @@ impl Entry<'_> {
             labels: lease.job_labels.clone(),
             agent: worker.agent.clone(),
             host: self.state.labels(worker).get(HOST_LABEL).cloned(),
+            granted_in: lease.granted.revision,
             began_wall_ms: lease.granted.wall_ms,
             ended_wall_ms: self.moment.wall_ms,
             took: self.moment.since(lease.granted),

@@ -52,7 +52,7 @@ impl Entry<'_> {
             return Err(Refusal::Interrupted { worker: id.clone(), epoch: *epoch, deadline });
         }
         let asked = ttl.map(|ttl| ttl.max(bounds::LEASE_TTL_MIN).min(bounds::LEASE_TTL_MAX));
-        let ttl = asked.unwrap_or(lease.ttl);
+        let ttl = self.state.ttl_for(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
         let drain_at = worker.drain.as_ref().map(|drain| drain.deadline);
         let wanted = (self.now() + ttl).min(lease.ends_by);
         // Never back: an earlier answer has promised the holder this deadline.
@@ -124,13 +124,15 @@ impl Entry<'_> {
         let acquired_as = self.state.acquired_as(lease);
         let (labels, request) = (lease.job_labels.clone(), lease.request.as_ref());
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
+        // A job that was told to end has not failed on this worker.
+        let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
+        self.count_lease(id, end.outcome.is_some());
         self.release_request(unclaimed.as_ref());
         let spec = self.spec(id).clone();
         self.state.change_worker(id, |worker| {
             worker.uses += 1;
             worker.last_used_at = now;
-            worker.drain = None;
-            if let Some(outcome) = end.outcome {
+            if let Some(outcome) = counted {
                 worker.record_job(outcome, &spec.faults, now);
             }
         });
@@ -140,7 +142,8 @@ impl Entry<'_> {
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.note_job_outcome(id, &job, &labels, outcome);
         let ended = EndedLease { epoch, job: acquired_as, secret, cause, return_id };
-        let last = &mut self.state.edit_worker(id).last_lease;
+        let Worker { drain, last_lease: last, .. } = self.state.edit_worker(id);
+        *drain = None;
         match last {
             Some(before) => **before = ended,
             None => *last = Some(Box::new(ended)),

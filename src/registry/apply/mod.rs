@@ -26,6 +26,7 @@ mod grants;
 mod jobs;
 mod judge;
 mod leases;
+mod make_way;
 mod new_cluster;
 mod operators;
 mod pools;
@@ -37,6 +38,7 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 mod trim;
+mod turns;
 
 use std::collections::BTreeMap;
 
@@ -85,6 +87,7 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     let mut ends = Vec::with_capacity(frame.requests.len());
     for (position, request) in (0..).zip(&frame.requests) {
         results.push(entry.serve(request));
+        entry.serve_unsettled();
         ends.push(u32::try_from(entry.events.len()).unwrap_or(u32::MAX));
         repeated.extend(entry.first.take().map(|first| (position, first)));
     }
@@ -157,6 +160,7 @@ impl Entry<'_> {
             Command::DropWaiter { waiter } => self.drop_waiter(*waiter),
             Command::ExpireWaiter { waiter } => self.expire_waiter(*waiter),
             Command::GrantOwed { pool } => self.grant_owed(pool),
+            Command::AskToMakeWay { pool } => self.ask_to_make_way(pool),
             Command::EmptyPool { pool } => self.empty_pool(pool),
             Command::Trim { table } => self.trim(*table),
             Command::ReportDigest { mark, replica, digest } => self.report_digest(*mark, *replica, *digest),

@@ -76,6 +76,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     entry.postpone_deadlines(later);
     entry.end_all_sessions();
     entry.renew_etags();
+    entry.serve_unsettled();
     while state.cold.trim_events(&mut state.pending, LogTime::MAX).is_some() {}
     Ok(())
 }

@@ -79,8 +79,10 @@ impl Entry<'_> {
     /// `due` lists the worker for admission, which judges its receipt anew.
     fn uncordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
-            worker.cordon = None;
-            worker.drain = None;
+            // Without a cordon the drain is not an operator's: its job makes way.
+            if worker.cordon.take().is_some() {
+                worker.drain = None;
+            }
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain);
         });
         self.note_worker(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });

@@ -112,8 +112,18 @@ impl Entry<'_> {
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed(id, &before, actor);
+        let (was, is) = (&before.placement.sharing, &spec.placement.sharing);
+        if was.share_by != is.share_by {
+            self.state.forget_usage(id);
+        }
+        if was != is {
+            self.state.reshare(id);
+        }
         if before.plan.root() != spec.plan.root() {
             self.recheck_for_root(id, &before);
+        }
+        if was != is {
+            self.release_kept(id);
         }
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }

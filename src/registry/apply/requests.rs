@@ -285,6 +285,7 @@ fn keeps_outcome(command: &Command) -> bool {
         | Command::RemoveAccount { .. }
         | Command::StopJob { .. }
         | Command::VisitJob { .. }
+        | Command::AskToMakeWay { .. }
         | Command::DescribeJob { .. } => false,
     }
 }
@@ -329,6 +330,7 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
         | Outcome::AccountMade { .. }
         | Outcome::AccountRemoved { .. }
         | Outcome::JobVisited { .. }
+        | Outcome::AskedToMakeWay { .. }
         | Outcome::JobDescribed { .. } => return None,
     })
 }

@@ -170,7 +170,8 @@ fn check_failures(worker: &Worker) -> Verdict {
 
 /// What operators want fits the state.
 fn check_operations(worker: &Worker, kind: StateKind) -> Verdict {
-    let drained = worker.drain.is_none() || (kind == StateKind::Busy && worker.cordon.is_some());
+    let drained =
+        worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));
     hold(drained, || "is drained though it is not Busy under a cordon".into())?;
     if let Some(next) = &worker.pending_move {
         let waits = matches!(kind, StateKind::Cleaning | StateKind::Busy | StateKind::Lost);

@@ -45,6 +45,7 @@ impl Command {
             Self::StopJob { .. } => "StopJob",
             Self::VisitJob { .. } => "VisitJob",
             Self::DescribeJob { .. } => "DescribeJob",
+            Self::AskToMakeWay { .. } => "AskToMakeWay",
         }
     }
 }

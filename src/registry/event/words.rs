@@ -221,6 +221,7 @@ impl fmt::Display for WaiterEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Granted { worker, epoch } => write!(f, "Granted({worker} epoch={epoch})"),
+            Self::Served { worker, epoch, grounds } => write!(f, "Served({worker} epoch={epoch} has={})", grounds.has),
             Self::Cancelled | Self::Dropped | Self::Expired | Self::PoolDeleted | Self::JobKeyFenced => {
                 fmt::Debug::fmt(self, f)
             }

@@ -81,7 +81,7 @@ impl Refusal {
             Self::StaleIncarnation { .. } => RefusalCode::StaleIncarnation,
             Self::SessionEnded { .. } => RefusalCode::SessionEnded,
             Self::TooManyClasses { .. } => RefusalCode::TooManyClasses,
-            Self::NoAvailableWorker { .. } => RefusalCode::NoAvailableWorker,
+            Self::NoAvailableWorker { .. } | Self::LimitReached { .. } => RefusalCode::NoAvailableWorker,
             Self::JobKeyFenced { .. } => RefusalCode::JobKeyFenced,
             Self::JobKeyNotFenced { .. } => RefusalCode::JobKeyNotFenced,
             Self::ProbeNotSuspended { .. } => RefusalCode::ProbeNotSuspended,

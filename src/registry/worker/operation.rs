@@ -1,7 +1,8 @@
 //! What operators have asked for of a worker and is still to come, since it is leased or being cleaned.
 //!
 //! Invariants
-//! * A drain stands only while its worker is Busy under a cordon; what a drain wants next is taken back with it.
+//! * A drain stands only while its worker is Busy, and under a cordon unless its job makes way;
+//!   what a drain wants next is taken back with it.
 
 use std::sync::Arc;
 

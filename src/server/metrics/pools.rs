@@ -23,13 +23,16 @@ use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::event::{ReturnEnded, ReturnResult, WaiterEnd, WorkerMoved};
 use remuda_registry::plan::ReceiptView;
 use remuda_registry::worker::{Cause, StateKind, Step, Verdict};
-use remuda_registry::{Event, Fact, Millis, PoolId};
+use remuda_registry::{Event, Fact, Millis, PoolId, State};
 use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 use remuda_wire::convert::worker::reason_out;
 
 use super::{of_all, of_own, signed};
 use crate::raft::Node;
+
+/// Teams of a pool that have series: a label with a value for each job must not flood Prometheus.
+const TEAMS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Pool {
@@ -40,6 +43,12 @@ struct Pool {
 struct PoolState {
     pool: String,
     state: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PoolTeam {
+    pool: String,
+    team: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -95,6 +104,9 @@ pub(super) struct Pools {
     waiters_ended: Family<PoolResult, Counter>,
     maintenance: Family<PoolReason, Counter>,
     suspended: Family<Pool, Gauge>,
+    team_workers: Family<PoolTeam, Gauge>,
+    team_seconds: Family<PoolTeam, Counter>,
+    made_way: Family<Pool, Counter>,
     events: Gauge,
     outcomes: Gauge,
     cache: Mutex<CounterCache>,
@@ -130,6 +142,9 @@ impl Default for Pools {
             waiters_ended: Family::default(),
             maintenance: Family::default(),
             suspended: Family::default(),
+            team_workers: Family::default(),
+            team_seconds: Family::default(),
+            made_way: Family::default(),
             events: Gauge::default(),
             outcomes: Gauge::default(),
             cache: Mutex::default(),
@@ -173,6 +188,11 @@ impl Pools {
         ours.register("maintenance", of_all("Workers moved to Maintenance, by reason"), self.maintenance.clone());
         let suspended = of_all("Suspended health probes: their results do not count until an operator resumes them");
         ours.register("probes_suspended", suspended, self.suspended.clone());
+        let has = of_all("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
+        ours.register("team_workers", has, self.team_workers.clone());
+        let had = of_all("Lengths of the ended leases of these teams");
+        ours.register_with_unit("team_worker", had, Unit::Seconds, self.team_seconds.clone());
+        ours.register("made_way", of_all("Leases that ended to make way for another job"), self.made_way.clone());
         ours.register("events_kept", of_all("Events stored in the replicated state"), self.events.clone());
         ours.register(
             "outcomes_kept",
@@ -198,6 +218,9 @@ impl Pools {
         self.waiters_ended.get_or_create_owned(&PoolResult::default());
         self.maintenance.get_or_create_owned(&PoolReason::default());
         self.suspended.get_or_create_owned(&Pool::default());
+        self.team_workers.get_or_create_owned(&PoolTeam::default());
+        self.team_seconds.get_or_create_owned(&PoolTeam::default());
+        self.made_way.get_or_create_owned(&Pool::default());
     }
 
     pub(super) fn count_acquire(&self, pool: &PoolId, result: &'static str, took: Duration) {
@@ -232,7 +255,7 @@ impl Pools {
             Fact::ReturnEnded(ended) => self.count_return(ended),
             Fact::WaiterEnded { pool, end, .. } => {
                 let result = match end {
-                    WaiterEnd::Granted { .. } => "GRANTED",
+                    WaiterEnd::Granted { .. } | WaiterEnd::Served { .. } => "GRANTED",
                     WaiterEnd::Cancelled => "CANCELLED",
                     WaiterEnd::Dropped => "DROPPED",
                     WaiterEnd::Expired => "EXPIRED",
@@ -322,6 +345,9 @@ impl Pools {
         self.leases.clear();
         self.leases_reused.clear();
         self.suspended.clear();
+        self.team_workers.clear();
+        self.team_seconds.clear();
+        self.made_way.clear();
         node.read(|state| {
             self.events.set(signed(state.events_count()));
             self.outcomes.set(i64::try_from(state.outcomes_count()).unwrap_or(i64::MAX));
@@ -341,8 +367,23 @@ impl Pools {
                     // The state's counter only grows; several may look at once.
                     family.get_or_create_owned(&pool_name).inner().store(count, Ordering::Relaxed);
                 }
+                self.refresh_teams(state, pool, &pool_name);
             }
         });
+    }
+
+    fn refresh_teams(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &Pool) {
+        let mut teams: Vec<_> = state.teams_of(&pool.id).into_iter().collect();
+        let made_way = teams.iter().map(|(_, team)| team.had.made_way).sum();
+        self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
+        teams.retain(|_| pool.spec.placement.sharing.share_by.is_some());
+        teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
+        for (team, figures) in teams.into_iter().take(TEAMS_MAX) {
+            let labels = PoolTeam { pool: name.pool.clone(), team: team.to_string() };
+            self.team_workers.get_or_create_owned(&labels).set(signed(figures.has));
+            let seconds = figures.had.worker_time.0 / 1_000;
+            self.team_seconds.get_or_create_owned(&labels).inner().store(seconds, Ordering::Relaxed);
+        }
     }
 }
 

@@ -17,7 +17,8 @@ use remuda_registry::row::{self, Table};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::{Command, JobId, Request, Revision, Token, WorkerId};
 use remuda_wire::convert::job::{describe_in, ended_out, lease_in, running_out, stop_in, visit_out};
-use remuda_wire::convert::{Violations, limits};
+use remuda_wire::convert::sharing::why_granted;
+use remuda_wire::convert::{Violations, duration, limits};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
 
@@ -90,23 +91,32 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
     read_in(&mut found, request.read.as_ref());
     let (worker, epoch) = found.finish(lease)?;
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
-    let job = find(replica, &worker, epoch).await?;
+    let (job, granted_in) = find(replica, &worker, epoch).await?;
+    let events = replica.node.rows().await?.get(row::events_key(granted_in)).await.map_err(Failure::unreadable)?;
+    let events = events.map(|row| row::decode_events(&row)).transpose().map_err(Failure::unreadable)?;
+    let (waited, reason) = events.and_then(|events| why_granted(&events, epoch)).unzip();
     let (visits, shown) = replica.node.read(|state| {
         let own = state.visits(&worker).iter().filter(|visit| visit.visitor.epoch == epoch);
         (own.map(visit_out).collect(), state.revision())
     });
-    Ok(v1::GetJobResponse { header: Some(replica.read_header(point, shown)?), job: Some(job), visits })
+    let header = Some(replica.read_header(point, shown)?);
+    let (waited, reason) = (waited.map(duration), reason.unwrap_or_default());
+    Ok(v1::GetJobResponse { header, job: Some(job), visits, waited, reason })
 }
 
-/// A job that runs, or else one that has ended: in this order none is missed that ends meanwhile.
-async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<v1::Job, Failure> {
+/// A job that runs, or else one that has ended: in this order none is missed that ends meanwhile. With the entry that granted its lease.
+async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
-    if let Some(job) = node.read(|state| running_out(state, (worker, epoch), node.log_time(state))) {
-        return Ok(job);
+    let running = node.read(|state| {
+        let job = running_out(state, (worker, epoch), node.log_time(state))?;
+        Some((job, state.worker(worker)?.lease()?.granted.revision))
+    });
+    if let Some(running) = running {
+        return Ok(running);
     }
     let ended = find_ended(&node.rows().await?, worker, epoch).await?;
     let (return_id, job) = ended.ok_or_else(|| not_found(format!("{worker} has had no job with epoch {epoch}")))?;
-    Ok(node.read(|state| ended_out(state, return_id, &job)))
+    Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
 /// The return that follows a lease is its worker's first with a higher token.
@@ -210,7 +220,7 @@ async fn visit(
     let account = account.ok_or_else(|| {
         Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, "without accounts only whoever started a job can look into it")
     })?;
-    let job = find(replica, &worker, epoch).await?;
+    let (job, _) = find(replica, &worker, epoch).await?;
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
         return Err(not_found(format!("job {} has ended", job.job_id)));

@@ -206,7 +206,10 @@ impl PoolService {
         let pool = pool_in(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
         let (stats, shown) = self.replica.node.read(|state| (stats_of(state, &pool), state.revision()));
-        let stats = stats.ok_or(Refusal::PoolNotFound { pool })?;
+        let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
+        if request.capacity {
+            super::queue::add_capacity(&self.replica, &pool, &mut stats).await?;
+        }
         Ok(v1::GetPoolStatsResponse { header: Some(self.replica.read_header(point, shown)?), stats: Some(stats) })
     }
 }
@@ -255,6 +258,9 @@ fn stats_of(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolSta
     let open = figures.returns_begun.saturating_sub(ended);
     let by_reason = figures.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
     Some(v1::PoolStats {
+        teams: Vec::new(),
+        shortages: Vec::new(),
+        idle_hosts: Vec::new(),
         pool: name::pool_name(pool),
         workers: Some(counts_out(counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))),
         waiting: u32::try_from(counts.waiting).unwrap_or(u32::MAX),

@@ -1,4 +1,4 @@
-//! Acquires that wait, in the order in which they will be served.
+//! Acquires that wait, and what they say of the size of their pool.
 //!
 //! The waiters are those of one revision, read from the rows; which workers could serve them is as in memory.
 //!
@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use remuda_registry::WaiterId;
-use remuda_registry::queue::standings;
+use remuda_registry::queue::Wanting;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, RowError, Table};
-use remuda_registry::waiter::Waiter;
+use remuda_registry::{PoolId, WaiterId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::queue::waiter_out;
+use remuda_wire::convert::sharing::{idle_hosts_out, shortage_out, teams_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
@@ -40,7 +40,7 @@ pub(super) async fn list(
     let of_pools = !matches!(parent, Some(Parent::Worker(_)));
     found.require(of_pools, "pool", "must be empty, `pools/-` or `pools/{pool}`");
     let size = found.page_size("page_size", request.page_size);
-    let query = query_hash(&["waiters", &request.pool]);
+    let query = query_hash(&["waiters", &request.pool, &request.job_id]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     read_in(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
@@ -54,19 +54,22 @@ pub(super) async fn list(
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
     let (first, mut begin) = (usize::try_from(first).unwrap_or(usize::MAX), 0);
     let (mut builder, mut whole) = (PageBuilder::new(size, page.after.clone()), true);
-    let (waiting, counts) = (waiting(&page.rows, &parent).await?, counts(&page.rows).await?);
-    'pools: for queue in waiting.chunk_by(|one, next| one.pool == next.pool) {
+    let waiting = waiting(&page.rows, &parent).await?;
+    'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
-        if skip == queue.len() {
+        let is_meant = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
+        // One more says whether there is another page.
+        let positions: Vec<_> = (skip..queue.len()).filter(is_meant).take(size + 1).collect();
+        if positions.is_empty() {
             continue;
         }
-        let fitting = replica.node.read(|state| state.fitting_by_key(&queue[0].pool));
-        // One more says whether there is another page.
-        for (waiter, standing) in queue[skip..].iter().zip(standings(queue, &fitting, skip, size + 1)) {
-            let (count, fits) = (counts.get(&waiter.id).copied().unwrap_or(1), fitting.get(&waiter.key));
-            let message = replica.node.read(|state| waiter_out(state, (waiter, count), standing, fits));
-            let position = begin - queue.len() + usize::try_from(standing.place).unwrap_or(0);
+        let outlook = replica.node.read(|state| state.outlook(&queue[0].0.pool));
+        for (at, standing) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
+            let (waiter, count) = &queue[*at];
+            let fits = outlook.fitting.get(&waiter.key);
+            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &standing, fits));
+            let position = begin - queue.len() + at + 1;
             whole = builder.add((position as u64).to_be_bytes().to_vec(), Some(message));
             if !whole {
                 break 'pools;
@@ -96,15 +99,31 @@ async fn read<T>(
     }
 }
 
-/// How many workers those want who want several.
-async fn counts(rows: &Rows) -> Result<BTreeMap<WaiterId, u32>, Failure> {
-    Ok(read(rows, Table::Count, row::decode_count).await?.into_iter().collect())
+/// Adds to a pool's figures what each team has and had, how many workers are missing, and which hosts could go.
+///
+/// # Errors
+/// What reads can fail for.
+pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
+    let queue = waiting(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
+    let node = &replica.node;
+    let (outlook, mut teams, hosts, now) =
+        node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
+    outlook.count_waiting(&queue, &mut teams);
+    stats.teams = teams_out(teams, now);
+    stats.shortages = outlook.short(&queue).into_iter().map(shortage_out).collect();
+    stats.idle_hosts = idle_hosts_out(hosts, now);
+    Ok(())
 }
 
-/// All waiters of a pool or of all, pool by pool in the order in which they are served.
-async fn waiting(rows: &Rows, parent: &Parent) -> Result<Vec<Waiter>, Failure> {
+/// All waiters of a pool or of all, pool by pool in the order of their places.
+async fn waiting(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
     let mut found = read(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));
     found.sort_by(|a, b| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    Ok(found)
+    let counts: BTreeMap<WaiterId, u32> = read(rows, Table::Count, row::decode_count).await?.into_iter().collect();
+    let wanting = found.into_iter().map(|waiter| {
+        let count = counts.get(&waiter.id).copied().unwrap_or(1);
+        (waiter, count)
+    });
+    Ok(wanting.collect())
 }

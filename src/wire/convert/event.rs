@@ -1,6 +1,6 @@
 //! Events: past facts as messages.
 
-use remuda_registry::event::{Note, WaiterEnd};
+use remuda_registry::event::Note;
 use remuda_registry::worker::{StateKind, Verdict};
 use remuda_registry::{Event, Fact, PoolId, Revision, Token, WorkerId};
 
@@ -89,7 +89,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
             made.cause = state_reasons::waiter_end(end).to_owned();
             made.detail = format!("waiter {waiter}");
             made.elapsed = Some(duration(*waited));
-            if let WaiterEnd::Granted { worker, epoch } = end {
+            if let Some((worker, epoch)) = end.granted() {
                 made.worker = name::worker_name(worker);
                 made.epoch = epoch.0;
             }

@@ -121,7 +121,9 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         Command::DropWaiter { waiter } | Command::ExpireWaiter { waiter } => {
             v1::LogCommand { waiter: waiter.0, ..none() }
         }
-        Command::GrantOwed { pool } | Command::EmptyPool { pool } => of_pool(pool, None),
+        Command::GrantOwed { pool } | Command::EmptyPool { pool } | Command::AskToMakeWay { pool } => {
+            of_pool(pool, None)
+        }
         Command::Trim { table } => v1::LogCommand { verb: word(&format!("{table:?}")), ..none() },
         Command::ReportDigest { mark, replica, digest } => {
             v1::LogCommand { mark: mark.0, replica: replica.0, digest: digest.to_string(), ..none() }
@@ -349,6 +351,7 @@ fn done_out(outcome: &Outcome) -> v1::LogResult {
         Outcome::WorkerRemoved { worker } => about("WORKER_REMOVED", worker, none),
         Outcome::RetiredAcknowledged { worker } => about("RETIRED_ACKNOWLEDGED", worker, none),
         Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..done("WAITER_ENDED") },
+        Outcome::AskedToMakeWay { waiters } => v1::LogResult { count: *waiters, ..done("ASKED_TO_MAKE_WAY") },
         Outcome::GrantsMade { granted, more } => v1::LogResult { count: *granted, more: *more, ..done("GRANTS_MADE") },
         Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..done("TRIMMED") },
         Outcome::DigestNoted => done("DIGEST_NOTED"),

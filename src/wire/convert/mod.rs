@@ -24,6 +24,7 @@ pub mod queue;
 pub mod request;
 pub mod returns;
 pub mod root;
+pub mod sharing;
 mod step_parameters;
 pub mod worker;
 

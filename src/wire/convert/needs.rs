@@ -6,12 +6,12 @@ use remuda_registry::waiter::WaitKey;
 
 use super::timestamp;
 use super::worker::reason_out;
-use crate::{name, selector, state_reasons, v1};
+use crate::{name, state_reasons, v1};
 
 /// What a job waits for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`; nothing where any worker will do.
 fn wanted((name, selector): &WaitKey, count: u64) -> String {
     let several = (count > 1).then(|| format!("{count} at once"));
-    let parts = [name.as_deref().map(str::to_owned), Some(selector::shown(selector)), several];
+    let parts = [name.as_deref().map(str::to_owned), Some(selector.typed()), several];
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn what_a_job_waits_for_is_told_in_a_line() {
         let key = |name: Option<&str>, selector: &str| {
-            (name.map(Arc::from), Arc::new(selector::parse(selector).expect("a selector")))
+            (name.map(Arc::from), Arc::new(crate::selector::parse(selector).expect("a selector")))
         };
         assert_eq!(wanted(&key(None, "os=linux"), 3), "os=linux, 3 at once");
         assert_eq!(wanted(&key(Some("w-1"), ""), 1), "w-1");

@@ -6,10 +6,13 @@ use std::sync::Arc;
 use prost::Message as _;
 use remuda_registry::failure_policy::MaintenanceRules;
 use remuda_registry::pool::{Policy, Pool, PoolSpec};
+use remuda_registry::selector::Selector;
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
-use super::{Violations, default_plan, duration, failure_policy, folders, health, limits, plan, root, step_parameters};
+use super::{
+    Violations, default_plan, duration, failure_policy, folders, health, limits, plan, root, sharing, step_parameters,
+};
 use crate::{mask, name, v1};
 
 /// The full name of the settings' message.
@@ -131,6 +134,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
         Err(_) => part.add("choice", "must be a choice that this version knows"),
     }
+    made.placement.sharing = sharing::settings_in(&mut part, spec);
     made.priority_max = spec.priority_max;
     set(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
     made.idle_check = part.duration("idle_check", spec.idle_check.as_ref());
@@ -287,6 +291,9 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         priority_max: spec.priority_max,
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         root: root::settings_out(&spec.plan),
+        share_by: spec.placement.sharing.share_by.as_deref().unwrap_or_default().to_owned(),
+        make_way: spec.placement.sharing.make_way.as_ref().map(Selector::typed).unwrap_or_default(),
+        limits: spec.placement.sharing.limits.iter().map(sharing::limit_out).collect(),
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: Some(duration(spec.maintenance.retry_after)),
             retry_after_max: Some(duration(spec.maintenance.retry_after_max)),

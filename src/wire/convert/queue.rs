@@ -5,17 +5,18 @@ use remuda_registry::waiter::Waiter;
 use remuda_registry::{State, WorkerId};
 
 use super::pool::counts_out;
-use super::{map_of, timestamp};
-use crate::{name, selector, v1};
+use super::sharing::{few, limit_out, why_it_waits};
+use super::{duration, map_of, timestamp};
+use crate::{name, v1};
 
 /// An acquire that waits for `count` workers, as a message has it; the state tells the time.
 pub fn waiter_out(
     state: &State,
     (waiter, count): (&Waiter, u32),
-    standing: Standing,
+    standing: &Standing,
     fitting: Option<&Fitting>,
 ) -> v1::Waiter {
-    let few = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+    let team = standing.team.as_ref().map(|team| &team.own);
     let named = waiter.key.0.as_ref().map(|name| WorkerId { pool: waiter.pool.clone(), name: name.clone() });
     v1::Waiter {
         pool: name::pool_name(&waiter.pool),
@@ -23,7 +24,7 @@ pub fn waiter_out(
         place: few(standing.place),
         job_id: waiter.job.to_string(),
         job_labels: map_of(&waiter.job_labels),
-        selector: selector::shown(&waiter.key.1),
+        selector: waiter.key.1.typed(),
         priority: waiter.priority(),
         queued_at: timestamp(state.wall_ms(waiter.queued_at)),
         expires_at: timestamp(state.wall_ms(waiter.expires_at)),
@@ -34,5 +35,14 @@ pub fn waiter_out(
         worker: named.as_ref().map(name::worker_name).unwrap_or_default(),
         count,
         holder: waiter.holder.to_string(),
+        team: team.map(|team| team.team.to_string()).unwrap_or_default(),
+        team_has: team.map_or(0, |team| few(team.has)),
+        expected_wait: standing.expected.map(duration),
+        held_back_by: standing
+            .held_back_by
+            .as_ref()
+            .map(|it| v1::Limit { jobs: it.jobs().typed(), ..limit_out(&it.limit) }),
+        makes_way: standing.makes_way,
+        reason: why_it_waits(standing),
     }
 }

@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use super::releases::{self, Release};
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::committed::get;
+use crate::process::Process;
 use crate::program;
 use crate::stopped::load;
 use crate::terminal::Terminal;
@@ -50,6 +51,16 @@ async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
     }
 }
 
+/// Ends a replica, and starts it with another executable.
+async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), program: &Path) -> Result<()> {
+    process.signal(Signal::TERM)?;
+    let status = process.ended(limits::STOP).await?;
+    ensure!(status.success(), "it ended with {status}");
+    process.upgrade(program.to_owned());
+    process.start("")?;
+    until("it to be ready", limits::WAIT, async || Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))).await
+}
+
 /// Has a replica go on with another executable, as an operator does it; clients of both releases go on meanwhile.
 async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier: &Path) -> Result<()> {
     let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.folder())?;
@@ -57,16 +68,7 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     let done = Cell::new(false);
     let (there, done_there) = (&*cluster, &done);
     let replacing = async {
-        let replaced = async {
-            process.signal(Signal::TERM)?;
-            let status = process.ended(limits::STOP).await?;
-            ensure!(status.success(), "it ended with {status}");
-            process.upgrade(program.to_owned());
-            process.start("")?;
-            until("it to be ready", limits::WAIT, async || Ok((get(there, replica, "/readyz")?.0 == 200).then_some(())))
-                .await
-        }
-        .await;
+        let replaced = restart(there, (replica, &mut process), program).await;
         done_there.set(true);
         replaced.with_context(|| process.tail())
     };
@@ -132,6 +134,44 @@ fn replicas_of_the_last_release_are_upgraded_one_by_one() {
             replace(cluster, replica, program::path(), earlier).await?;
         }
         Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
+        cluster.one_state().await
+    });
+}
+
+#[test]
+fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
+    from_each(async |cluster, earlier| {
+        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.folder())?, Terminal::of(cluster)?);
+        let words = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
+        for job in ["web-1", "web-2"] {
+            old.ok(&[&words("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
+        }
+        let mut waiting = Vec::new();
+        for (job, team) in [("web-3", "team=web"), ("ann-1", "team=ann")] {
+            waiting.push(old.begin(&[&words("run", job, team)[..], &["--", "true"]].concat())?);
+            let is_it = |event: &v1::Event| event.kind == "WAITER_QUEUED" && event.job_id == job;
+            until("it to wait", limits::WAIT, async || Ok(cluster.events().await?.into_iter().find(is_it))).await?;
+        }
+        for replica in in_order(cluster).await? {
+            let mut process = cluster.replicas.remove(replica);
+            let restarted = restart(cluster, (replica, &mut process), program::path()).await;
+            cluster.replicas.insert(replica, process);
+            restarted?;
+        }
+        new.ok(&["cluster", "finish-upgrade"]).await?;
+        new.ok(&["pool", "update", "default", "--set", "share_by=team"]).await?;
+        let told = cluster.client.ask(v1::ListWaitersRequest { job_id: "web-3".into(), ..Default::default() }).await?;
+        let told: Vec<_> = told.waiters.iter().map(|waiter| (waiter.place, waiter.ahead, waiter.team_has)).collect();
+        ensure!(told == [(1, 1, 2)], "{told:?}");
+        new.ok(&["stop", "web-1"]).await?;
+        for child in waiting {
+            let said = old.end(child).await?;
+            ensure!(said.status == 0, "{said:?}");
+        }
+        let leased = cluster.events().await?.into_iter().filter(|event| event.to() == v1::worker::State::Busy);
+        let jobs: Vec<_> = leased.filter(|event| event.from != event.to).map(|event| event.job_id).collect();
+        ensure!(jobs == ["web-1", "web-2", "ann-1", "web-3"], "{jobs:?}");
+        new.ok(&["stop", "web-2"]).await?;
         cluster.one_state().await
     });
 }
@@ -245,6 +285,8 @@ fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
         for words in [
             &["pool", "create", "ci", "--set", "cache_bytes=1GiB"][..],
             &["pool", "update", "default", "--set", "cache_bytes=1GiB"],
+            &["pool", "update", "default", "--set", "share_by=team"],
+            &["pool", "update", "default", "--set", "limits=[{workers=1}]"],
             &["pool", "apply", "-f", &file.display().to_string()],
             &["account", "create", "ann", "--role", "client", "--team", "web"],
         ] {

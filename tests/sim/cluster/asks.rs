@@ -152,7 +152,9 @@ impl World {
             let replica = leader.replica;
             let state = &self.cluster.replicas[replica].state;
             let granted = match end {
-                WaiterEnd::Granted { worker, epoch } => state.grant(worker, *epoch),
+                WaiterEnd::Granted { worker, epoch } | WaiterEnd::Served { worker, epoch, .. } => {
+                    state.grant(worker, *epoch)
+                }
                 WaiterEnd::Cancelled
                 | WaiterEnd::Dropped
                 | WaiterEnd::Expired

@@ -11,6 +11,8 @@
 
 #![allow(dead_code, reason = "each test target uses its own part")]
 
+pub(crate) mod day;
+pub(crate) mod farm;
 pub(crate) mod receipt;
 pub(crate) mod rng;
 
@@ -316,6 +318,7 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
         | Command::DropWaiter { .. }
         | Command::ExpireWaiter { .. }
         | Command::GrantOwed { .. }
+        | Command::AskToMakeWay { .. }
         | Command::EmptyPool { .. }
         | Command::Trim { .. }
         | Command::ReportDigest { .. }

@@ -14,8 +14,9 @@ use remuda_registry::frame::RequestMark;
 use remuda_registry::lease::{Declaration, JobOutcome, Renewal};
 use remuda_registry::limits;
 use remuda_registry::plan::{CheckOutcome, CleaningPlan, Probe, ProbeAction, StepOutcome};
-use remuda_registry::pool::{Placement, Policy, PoolSpec};
+use remuda_registry::pool::{Policy, PoolSpec};
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
+use remuda_registry::sharing::{Limit, Sharing};
 use remuda_registry::worker::{Cause, RunStage, StateKind, Then, Worker};
 use remuda_registry::{
     AccountId, Applied, ClientId, ClusterId, Command, Digest, Identity, LogTime, Millis, Outcome, PoolId, ReplicaId,
@@ -135,6 +136,24 @@ impl Chaos {
             requests.extend(self.stop_or_visit().map(Request::unmarked));
         }
         self.entry(requests);
+        if self.bench.state.feature_level() >= limits::SHARING_LEVEL && self.bench.revision % 64 == 7 {
+            self.wait_for_who_makes_way();
+        }
+    }
+
+    /// Has a job wait long enough for a worker whose job makes way, if there is one: by chance leases end before that.
+    fn wait_for_who_makes_way(&mut self) {
+        let state = &self.bench.state;
+        let Some(sharing) = state.pool(&pool(0)).map(|pool| &pool.spec.placement.sharing) else { return };
+        let makes_way = |worker: &&Worker| worker.lease().is_some_and(|lease| sharing.makes_way(&lease.job_labels));
+        let Some(worker) = state.workers().filter(|worker| worker.id.pool == pool(0)).find(makes_way) else { return };
+        let name = Some(worker.id.name.clone());
+        let Command::AcquireWorker(any) = self.acquire() else { return };
+        let (selector, job_labels, wait) = (Selector::default(), Labels::new(), Millis::mins(1));
+        let acquire = AcquireWorker { pool: pool(0), name, selector, job_labels, wait, ..*any };
+        self.entry(vec![Request::unmarked(Command::AcquireWorker(Box::new(acquire)))]);
+        self.bench.now += limits::MAKE_WAY_AFTER.0;
+        self.entry(vec![Request::unmarked(Command::AskToMakeWay { pool: pool(0) })]);
     }
 
     /// One of what is due: each kind as often as another, so that what is rare happens too.

@@ -63,6 +63,7 @@ kinds! {
     StopJob >= 50,
     VisitJob >= 50,
     DescribeJob >= 50,
+    AskToMakeWay >= 10,
 }
 
 kinds! {

@@ -9,6 +9,7 @@ mod bench;
 mod chaos;
 mod golden;
 mod kinds;
+mod sharing;
 
 use bench::Content;
 use chaos::Chaos;

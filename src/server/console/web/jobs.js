@@ -42,6 +42,12 @@ export const exactName = ({ jobId, epoch }) => `${jobId.startsWith("-") ? "-- " 
 export const pageOf = ({ worker, epoch, waiter }) =>
   `#/jobs/${poolId(waiter?.pool ?? worker)}/${waiter ? "-" : workerId(worker)}/${epoch}`;
 
+/** In the order in which they will be served. In a pool that is not shared they come in that order. @param {Waiter[]} waiters */
+export function inTurn(waiters) {
+  const turn = (/** @type {Waiter} */ { heldBackBy, reason, ahead = 0 }) => heldBackBy ? 2 ** 32 : reason ? ahead : 0;
+  return waiters.toSorted((one, other) => one.pool.localeCompare(other.pool) || turn(one) - turn(other));
+}
+
 /** @param {Waiter} waiter @returns {Job} */
 export function waiting(waiter) {
   const { jobId, holder, jobLabels, queuedAt } = waiter;

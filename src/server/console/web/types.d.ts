@@ -88,6 +88,7 @@ export interface WorkerCounts {
 
 export interface PoolSpec {
   description?: string;
+  shareBy?: string;
   lease?: { stopGrace?: string };
   retention?: { lost?: string; holdMaxAge?: string };
   faults?: { jobKeyWorkers?: number };
@@ -119,6 +120,16 @@ export interface Waiter {
   worker?: string;
   count?: number;
   holder?: string;
+  team?: string;
+  expectedWait?: string;
+  heldBackBy?: object;
+  reason?: string;
+}
+
+export interface TeamStats {
+  team?: string;
+  workers?: number;
+  waiting?: number;
 }
 
 export interface Minute {

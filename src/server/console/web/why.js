@@ -1,6 +1,19 @@
 // Why a job waits, why a worker is not on offer, and what needs attention, in sentences. Pure: what the replica said in, words
 // out.
-import { address, age, left, ofHost, plural, poolId, sentence, shortName, span, words, workerId } from "./format.js";
+import {
+  address,
+  age,
+  left,
+  ofHost,
+  plural,
+  poolId,
+  seconds,
+  sentence,
+  shortName,
+  span,
+  words,
+  workerId,
+} from "./format.js";
 import { counted, kind, some } from "./states.js";
 
 /**
@@ -10,7 +23,8 @@ import { counted, kind, some } from "./states.js";
  */
 
 /** Why this job waits, and whether it is served without anybody's doing. @param {import("./types.d.ts").Waiter} waiter */
-export function whyWaits({ fits, selector, worker, count = 1, expiresAt, stuck, ahead }) {
+export function whyWaits(waiter) {
+  const { fits, selector, worker, count = 1, expiresAt, stuck, ahead, heldBackBy, expectedWait } = waiter;
   const counts = { ...counted(fits), RETIRED: 0 };
   const total = Object.values(counts).reduce((sum, n) => sum + n, 0);
   const rest = span(left(expiresAt));
@@ -32,8 +46,25 @@ export function whyWaits({ fits, selector, worker, count = 1, expiresAt, stuck, 
     return `${would}, but ${count > 1 ? "too few are" : "none is"} in use: ${some(counts)}. ${back}`;
   }
   const next = count > 1 ? `What is free is kept for it until it has ${count}.` : "The next that is free goes to it.";
-  return `${would}: ${some(counts)}. ${ahead ? `${plural(ahead, "job")} before it.` : next}`;
+  const shared = waiter.reason ? ` ${sentence(waiter.reason)}.` : "";
+  if (heldBackBy) return `${would}: ${some(counts)}.${shared}`;
+  const place = ahead ? ` ${plural(ahead, "job")} before it.` : shared ? "" : ` ${next}`;
+  return `${would}: ${some(counts)}.${place}${shared}${about(seconds(expectedWait))}`;
 }
+
+/** A wait that is expected, rounded as the command line does it. @param {number} wait in seconds */
+function about(wait) {
+  if (!(wait >= 5)) return "";
+  const rounded = wait < 55
+    ? `${Math.round(wait / 10) * 10} s`
+    : wait < 5400
+    ? `${Math.round(wait / 60)} min`
+    : `${Math.round(wait / 3600)} h`;
+  return ` About ${rounded} to go.`;
+}
+
+/** Who stopped a job, or is about to, where that is the pool's `make_way`. */
+export const MAKE_WAY = "make_way";
 
 /** Why a worker is in Maintenance, in words. @param {string} reason @param {string} [subject] */
 export function reason(reason, subject) {
@@ -92,6 +123,7 @@ function whyBusy({ lease, cordon }, logTime) {
   const held = `Held by ${lease?.jobId}${lease?.holder ? `, for ${lease.holder}` : ""}.`;
   if (cordon?.drainDeadlineMs) {
     const rest = until(cordon.drainDeadlineMs, logTime);
+    if (cordon.actor === MAKE_WAY) return { text: `${held} It makes way ${cordon.reason} in ${span(rest)}.` };
     const then = THEN[cordon.then || "READY"];
     const stop = `Cordoned by ${by(cordon)}: the job is stopped in ${span(rest)}, unless it ends before.`;
     const text = `${held} ${stop} Then the worker is cleaned and ${then}.`;

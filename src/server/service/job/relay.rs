@@ -37,7 +37,7 @@ pub(super) async fn read(
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended());
     }
-    let job = find(replica, &worker, visit.visitor.epoch).await?;
+    let (job, _) = find(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
     let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("{host} does not answer this replica"));
     let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);

@@ -169,6 +169,9 @@ fn every_setting_is_shown_as_it_was_given() {
         // It excludes bounds of growth, and is tried below.
         cache_bytes: 0,
         root: None,
+        share_by: "team".into(),
+        make_way: "nightly=yes".into(),
+        limits: vec![v1::Limit { jobs: "db,team!=web".into(), each: "repository".into(), workers: 46 }],
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: seconds(51),
             retry_after_max: seconds(52),

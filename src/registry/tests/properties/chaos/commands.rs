@@ -251,8 +251,14 @@ impl Chaos {
             [usize::try_from(self.rng.below(3)).expect("below three")];
         // Without chance, so that the other commands are the same with it.
         if self.seq.is_multiple_of(3) {
-            spec.placement =
-                Placement { policy: Policy::Warm, cache_bytes: self.seq.is_multiple_of(2).then_some(1 << 30) };
+            spec.placement.policy = Policy::Warm;
+            spec.placement.cache_bytes = self.seq.is_multiple_of(2).then_some(1 << 30);
+        }
+        if number == 0 && self.bench.state.feature_level() >= limits::SHARING_LEVEL {
+            let has_key = Selector::new(vec![Requirement { key: "job-key".into(), condition: Condition::Exists }]);
+            let limit = Limit { jobs: has_key.clone(), each: Some("job-key".into()), workers: 2 };
+            let limits = self.seq.is_multiple_of(2).then_some(limit).into_iter().collect();
+            spec.placement.sharing = Sharing { share_by: Some("job-key".into()), make_way: Some(has_key), limits };
         }
         if self.seq.is_multiple_of(9) {
             let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();

@@ -7,7 +7,7 @@ import { ended, exactName, isLive, live, pageOf, stop, unstoppable, waiting } fr
 import { quote } from "../orders.js";
 import { output, SHOWN } from "../output.js";
 import { again, state } from "../store.js";
-import { whyWaits } from "../why.js";
+import { MAKE_WAY, whyWaits } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Job} Job
@@ -29,7 +29,10 @@ function story(job) {
     STATE_RUNNING: [`${jobId} has run for ${took}`, job.executionEndpoint ? "" : "Its host does not answer."],
     STATE_SUCCEEDED: [`${jobId} succeeded after ${took}`],
     STATE_FAILED: [`${jobId} failed${exitCode === undefined ? "" : ` with status ${exitCode}`} after ${took}`],
-    STATE_STOPPED: [`${jobId} was stopped after ${took}`, `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`],
+    STATE_STOPPED: [
+      `${jobId} was stopped after ${took}`,
+      stoppedBy === MAKE_WAY ? `To make way ${stopReason}.` : `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`,
+    ],
     STATE_LOST: [`${jobId} was lost after ${took}`, "Its host was restarted, or did not answer."],
     STATE_EXPIRED: [
       `${jobId} expired after ${took}`,
@@ -39,8 +42,10 @@ function story(job) {
   return told[job.state] ?? [jobId];
 }
 
-/** @param {Job} job @param {Visit[]} visits */
-function facts(job, visits) {
+/** @typedef {{job?: Job, visits?: Visit[], waited?: string, reason?: string}} Known */
+
+/** @param {Job} job @param {Known} known */
+function facts(job, { visits = [], waited, reason }) {
   const { worker, host, holder, jobLabels, beganAt, endedAt, returnName, waiter } = job;
   const onHost = host
     ? [", ", h("a", { href: `#/pools/-?${new URLSearchParams({ labels: `host=${host}` })}` }, `host ${host}`)]
@@ -56,6 +61,7 @@ function facts(job, visits) {
     ["Worker", worker && [h("a", { href: address(worker) }, shortName(worker)), onHost]],
     ["By", holder],
     ["Time", [momentThen(beganAt), endedAt ? [" to ", momentThen(endedAt)] : null]],
+    ["Waited", reason && `${seconds(waited) ? span(seconds(waited)) : "No"}: ${reason}`],
     ["Labels", labelled(jobLabels, ", ")],
     ["Return", returnName && h("a", { href: address(returnName) }, "What cleaning found")],
     ["Visits", last.length > 0 && last.map(visited)],
@@ -150,7 +156,7 @@ function missing(title, text) {
  */
 export async function job(pool, id, epoch) {
   const [head, known, log, next] = [h("header", { class: "verdict" }), h("dl"), h("section"), h("section")];
-  /** @returns {Promise<{job?: Job, visits?: Visit[]}>} */
+  /** @returns {Promise<Known>} */
   const find = async () => {
     if (id !== "-") return call("JobService/GetJob", { worker: `pools/${pool}/workers/${id}`, epoch, ...STALE });
     const waiter = (await list("PoolService/ListWaiters", { pool: `pools/${pool}` }, "waiters")).find(({ waiter }) =>
@@ -159,7 +165,7 @@ export async function job(pool, id, epoch) {
     return { job: waiter && waiting(waiter) };
   };
   const first = await find().catch((problem) => {
-    if (problem instanceof Refused && problem.code === "not_found") return { job: undefined, visits: [] };
+    if (problem instanceof Refused && problem.code === "not_found") return { job: undefined };
     throw problem;
   });
   if (!first.job) {
@@ -169,7 +175,7 @@ export async function job(pool, id, epoch) {
   }
   let [now, hasLeft] = [first.job, false];
   const onclick = () => unstoppable() ? say(unstoppable()) : stop(now);
-  const draw = (/** @type {Visit[]} */ visits = []) => {
+  const draw = (/** @type {Known} */ told = {}) => {
     const [title, text] = hasLeft ? [`${now.jobId} waits no longer`, "It was stopped, or has given up."] : story(now);
     const props = {
       type: "button",
@@ -186,7 +192,7 @@ export async function job(pool, id, epoch) {
       h("p", {}, text),
       order,
     );
-    refill(known, facts(now, visits));
+    refill(known, facts(now, told));
     refill(
       next,
       now.state === "STATE_RUNNING"
@@ -196,7 +202,8 @@ export async function job(pool, id, epoch) {
   };
   const read = async () => {
     if (hasLeft) return;
-    const { job, visits } = await find();
+    const told = await find();
+    const { job } = told;
     if (!job) {
       // Tokens grow with time: its lease has a higher one than its waiting had.
       const isIt = (/** @type {Job} */ other) =>
@@ -207,9 +214,9 @@ export async function job(pool, id, epoch) {
       if (leased && head.isConnected) return location.replace(pageOf(leased));
     }
     [now, hasLeft] = [job ?? now, !job];
-    draw(visits);
+    draw(told);
   };
-  draw(first.visits);
+  draw(first);
   const readOutput = now.waiter ? () => Promise.resolve() : reader(log, now);
   /** @type {(() => void)[]} */
   const ends = [again(read, READ_MS)];

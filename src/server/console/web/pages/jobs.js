@@ -4,7 +4,7 @@ import { brief, number, plural, poolId, seconds, shortName, since, span } from "
 import { ended, isLive, live, origin, pageOf, standing } from "../jobs.js";
 import { list } from "../list.js";
 import { again, soon, state } from "../store.js";
-import { whyWaits } from "../why.js";
+import { MAKE_WAY, whyWaits } from "../why.js";
 
 /** @typedef {import("../types.d.ts").Job} Job */
 
@@ -20,7 +20,8 @@ const KINDS = {
 
 /** @param {Job} job */
 function row(job) {
-  const stopped = job.stoppedBy ? `stopped by ${job.stoppedBy}` : "";
+  const by = job.stoppedBy ? `stopped by ${job.stoppedBy}` : "";
+  const stopped = job.stoppedBy === MAKE_WAY ? `made way ${job.stopReason}` : by;
   const about = [origin(job) ?? job.holder, job.waiter ? whyWaits(job.waiter) : stopped].filter(Boolean).join(" · ");
   const place = job.waiter ? poolId(job.waiter.pool) : `${shortName(job.worker)}${job.host ? ` on ${job.host}` : ""}`;
   const took = job.endedAt ? span(seconds(job.took)) : "";

@@ -21,7 +21,7 @@ import { list } from "../list.js";
 import { around } from "../orders.js";
 import { glyph, kind, STATES } from "../states.js";
 import { state } from "../store.js";
-import { by, NEXT, rests, whyWorker } from "../why.js";
+import { by, MAKE_WAY, NEXT, rests, whyWorker } from "../why.js";
 import { filters } from "./filters.js";
 import { queue } from "./queue.js";
 
@@ -34,6 +34,7 @@ const TABLE_MS = 900;
 
 /** What there is to say of a worker in a row. @param {Worker} worker */
 function about({ cordon, lease, run, maintenance, retiredReason }) {
+  if (lease && cordon?.actor === MAKE_WAY) return `${lease.jobId}, makes way ${cordon.reason}`;
   if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;
   if (lease) return lease.jobId;
   if (cordon) return `${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;

@@ -4,7 +4,7 @@ import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
 import { h, refill } from "../dom.js";
 import { address, minute, number, plural, poolId, since, workerId } from "../format.js";
-import { pageOf, waiting } from "../jobs.js";
+import { inTurn, pageOf, waiting } from "../jobs.js";
 import { quote } from "../orders.js";
 import { counted } from "../states.js";
 import { again, state } from "../store.js";
@@ -18,7 +18,9 @@ import { whyWaits } from "../why.js";
 
 /** So many of those who wait are shown: the others stand behind them. */
 const FIRST = 50;
-const [LINE_MS, SLOW_MS] = [2000, 30_000];
+/** And so many teams. */
+const TEAMS = 12;
+const [LINE_MS, TEAMS_MS, SLOW_MS] = [2000, 5000, 30_000];
 
 /** A link to workers that would fit if they were not out of use. @param {Waiter} waiter */
 function away({ pool, selector, worker, fits }) {
@@ -44,13 +46,13 @@ function waits(waiter, all, told) {
   const whom = worker ? h("a", { href: address(worker) }, workerId(worker)) : count > 1 ? `${count} at once` : "";
   const wants = [whom, whom && selector ? ", " : "", selector ? h("code", {}, selector) : whom ? "" : "any worker"];
   const about = [holder ? `by ${holder}` : "", priority ? `priority ${priority}` : ""].filter(Boolean).join(", ");
-  const wish = [pool, selector, worker, count].join();
+  const wish = [pool, selector, worker, count, waiter.team, waiter.heldBackBy && waiter.reason].join();
   const says = stuck || !told.has(wish);
   told.add(wish);
   return h(
     "li",
     { class: stuck ? "stuck" : null, title: `${why} It waits until ${minute(expiresAt)} at most.` },
-    h("span", { class: "place" }, place),
+    h("span", { class: "place" }, waiter.heldBackBy ? "" : waiter.reason ? (waiter.ahead ?? 0) + 1 : place),
     h(
       "div",
       {},
@@ -80,6 +82,20 @@ function held({ pool, key, workers = [], fenced }, most) {
   );
 }
 
+/** What each team has. @param {string} label that tells them apart @param {import("../types.d.ts").TeamStats[]} all */
+function shares(label, all) {
+  const teams = all.filter(({ workers, waiting }) => workers || waiting);
+  const max = teams.reduce((sum, { workers = 0 }) => sum + workers, 0) || 1;
+  const row = (/** @type {(typeof all)[number]} */ { team, workers = 0, waiting }) => {
+    const figures = `${plural(workers, "worker")}${waiting ? `, ${number(waiting)} waiting` : ""}`;
+    const name = team ? h("b", {}, team) : h("span", {}, `without ${label}`);
+    const bar = h("progress", { max, value: workers, "aria-hidden": "true" });
+    return h("div", { class: "share" }, h("p", { class: "ends" }, name, h("span", { class: "dim" }, figures)), bar);
+  };
+  const more = teams.length > TEAMS ? h("p", { class: "dim" }, `and ${number(teams.length - TEAMS)} more`) : null;
+  return teams.length ? [h("h2", {}, `Workers by ${label}`), teams.slice(0, TEAMS).map(row), more] : null;
+}
+
 /** @param {Minute[]} hour */
 function lastHour(hour) {
   const { fewest, most } = extremes(hour);
@@ -93,8 +109,8 @@ function lastHour(hour) {
 /** The column beside the workers of a pool, `-` for all. @param {string} id */
 export async function queue(id) {
   const pool = id === "-" ? "" : `pools/${id}`;
-  const [hour, line, probes, keys] = [h("section"), h("section"), h("section"), h("section")];
-  const element = h("aside", {}, hour, line, probes, keys);
+  const [hour, teams, line, probes, keys] = [h("section"), h("section"), h("section"), h("section"), h("section")];
+  const element = h("aside", {}, hour, teams, line, probes, keys);
   /** @type {Waiter[]} */
   let waiters = [];
   /** @type {Minute[]} */
@@ -133,8 +149,13 @@ export async function queue(id) {
   const readLine = async () => {
     if (!total() && !waiters.length) return;
     const answer = await call("PoolService/ListWaiters", { pool, pageSize: FIRST, ...STALE });
-    waiters = answer.waiters ?? [];
+    waiters = inTurn(answer.waiters ?? []);
     fill();
+  };
+  const readTeams = async () => {
+    const label = state.pools.get(pool)?.spec?.shareBy;
+    const answer = label && await call("PoolService/GetPoolStats", { name: pool, capacity: true, ...STALE });
+    refill(teams, label ? shares(label, answer.stats?.teams ?? []) : null);
   };
   const readRest = async () => {
     if (!pool) return;
@@ -147,8 +168,8 @@ export async function queue(id) {
     const none = h("p", { class: "dim" }, "No job key is blocked.");
     refill(keys, h("h2", {}, "Job keys"), blocked.length ? blocked.map((key) => held(key, most)) : none);
   };
-  await Promise.all([readLine(), readRest()]);
+  await Promise.all([readLine(), readTeams(), readRest()]);
   fill();
-  const ends = [again(readLine, LINE_MS), again(readRest, SLOW_MS)];
+  const ends = [again(readLine, LINE_MS), again(readTeams, TEAMS_MS), again(readRest, SLOW_MS)];
   return { element, fill, close: () => ends.forEach((end) => end()) };
 }

@@ -1,0 +1,71 @@
+//! What `pool stats` prints: the counters of a pool, whether it has too few workers or too many, and what each team has and had.
+
+use remuda_wire::v1;
+
+use crate::cells::{self, facts, rough, rows, span};
+use crate::tables::{Tabular, counts};
+
+/// Idle hosts that are named.
+const HOSTS: usize = 5;
+
+impl Tabular for v1::GetPoolStatsResponse {
+    fn table(&self) -> String {
+        let Some(s) = &self.stats else { return String::new() };
+        let mut failed: Vec<_> = s.returns_failed_by_reason.iter().map(|(k, v)| format!("{v} {k}")).collect();
+        failed.sort();
+        let ended = s.returns_succeeded + s.returns_failed;
+        let latency = format!("p50 {}, p99 {}, max {}", span(s.return_p50), span(s.return_p99), span(s.return_max));
+        let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
+        let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, rough(host.idle_for));
+        let figures = facts(vec![
+            ("pool", s.pool.clone()),
+            ("workers", counts(s.workers.as_ref())),
+            ("waiting", s.waiting.to_string()),
+            ("return success", share(s.return_success_permille, ended, "ended returns")),
+            ("health pass", share(s.health_pass_permille, s.health_passed + s.health_failed, "checks")),
+            ("return latency", if ended == 0 { "none yet".to_owned() } else { latency }),
+            ("reuse", share(s.reuse_permille, s.leases, "leases")),
+            ("returns open", s.returns_open.to_string()),
+            ("returns failed", failed.join(", ")),
+            ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
+            ("short", short(&s.shortages)),
+            ("to spare", cells::some(s.idle_hosts.iter().map(idle), HOSTS)),
+        ]);
+        if s.teams.iter().all(|team| team.team.is_empty()) {
+            return figures;
+        }
+        let header = ["TEAM", "HAS", "WAITING", "LONGEST WAIT", "LEASES", "WORKER TIME", "MADE WAY"];
+        format!("{figures}\n\n{}", rows(&header, s.teams.iter().map(team)))
+    }
+}
+
+fn team(team: &v1::TeamStats) -> Vec<String> {
+    let name = if team.team.is_empty() { "-" } else { &team.team };
+    let has = match team.workers_making_way {
+        0 => team.workers.to_string(),
+        yielding => format!("{} ({yielding} make way)", team.workers),
+    };
+    let (waiting, leases, made_way) = (team.waiting.to_string(), team.leases.to_string(), team.made_way.to_string());
+    vec![name.to_owned(), has, waiting, rough(team.longest_wait), leases, rough(team.worker_time), made_way]
+}
+
+/// Such as `12 workers (9 with arch=arm, 3 of any kind), for all to begin within 5 min`.
+fn short(shortages: &[v1::Shortage]) -> String {
+    let all = cells::count(shortages.iter().map(|short| short.workers as usize).sum(), "worker");
+    let kind = |short: &v1::Shortage| match short.selector.as_str() {
+        "" => format!("{} of any kind", short.workers),
+        selector => format!("{} with {selector}", short.workers),
+    };
+    let kinds = match shortages {
+        [] => return String::new(),
+        [only] if only.selector.is_empty() => String::new(),
+        [only] => format!(" with {}", only.selector),
+        several => format!(" ({})", several.iter().map(kind).collect::<Vec<_>>().join(", ")),
+    };
+    format!("{all}{kinds}, for all jobs to begin within 5 min")
+}
+
+/// A share of what there was; of nothing there is none.
+fn share(permille: u32, of: u64, what: &str) -> String {
+    if of == 0 { "none yet".to_owned() } else { format!("{}.{} % of {of} {what}", permille / 10, permille % 10) }
+}

@@ -1,0 +1,99 @@
+//! Preemption: jobs that match the pool's `make_way` are asked to end when others have waited for their workers.
+//!
+//! To be asked is a drain without a cordon: no renewal passes the deadline that was granted, and the next one tells the holder. The
+//! newest lease goes first, since it loses the least work. The worker then serves whoever is first in turn.
+//!
+//! Invariants
+//! * No waiter has more workers on their way than it wants, and none is asked for that a limit would keep from it.
+
+use crate::event::Note;
+use crate::id::{PoolId, Token, WaiterId, WorkerId};
+use crate::limits;
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+use crate::sharing::MAKE_WAY_ACTOR;
+use crate::state::State;
+use crate::waiter::QueueKey;
+use crate::worker::{AuditInfo, Drain, StateKind, Then};
+
+use super::entry::Entry;
+
+impl Entry<'_> {
+    /// Asks for as many waiters as one command may; `due` lists the pool again for the rest.
+    pub(super) fn ask_to_make_way(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
+        self.judge_level(limits::SHARING_LEVEL)?;
+        let mut waiters = 0;
+        while waiters < limits::ASKERS_PER_COMMAND_MAX
+            && let Some((waiter, workers)) = self.state.next_to_ask(pool)
+        {
+            for id in workers {
+                for part in self.state.whole_job(&id) {
+                    self.ask(&part, waiter);
+                }
+                self.state.set_asked(&id, Some(waiter));
+            }
+            waiters += 1;
+        }
+        if waiters == 0 { Err(Refusal::NothingOwed) } else { Ok(Outcome::AskedToMakeWay { waiters }) }
+    }
+
+    fn ask(&mut self, id: &WorkerId, waiter: WaiterId) {
+        let worker = self.state.workers.get(id).expect("the index lists only workers that exist");
+        let Some(lease) = worker.lease().filter(|_| worker.drain.is_none()) else { return };
+        let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
+        let audit = AuditInfo { actor: MAKE_WAY_ACTOR.into(), reason: format!("for {job}").into(), at: self.now() };
+        let (deadline, actor, because) = (lease.deadline, audit.actor.clone(), audit.reason.clone());
+        self.note_worker(id, Note::Draining { deadline, then: Then::Ready, actor, because });
+        self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
+    }
+}
+
+impl State {
+    /// The waiter for which jobs are to be asked next, and their workers.
+    pub(crate) fn next_to_ask(&self, pool: &PoolId) -> Option<(WaiterId, Vec<WorkerId>)> {
+        let share = self.index.shares.get(pool).filter(|share| !share.yielding.is_empty())?;
+        let came_by = self.group().due_until()?.0.checked_sub(limits::MAKE_WAY_AFTER.0).map(crate::time::LogTime)?;
+        // Free workers are about to be granted.
+        if self.index.pending_grants.contains(pool) {
+            return None;
+        }
+        let index = &self.index.pools[pool];
+        let hopeful = index.wait_queues.keys().filter(|key| index.first_in_turn(key).is_some());
+        let mut askers: Vec<_> =
+            hopeful.filter_map(|key| Some((share.first_asker(index, key, came_by)?, key))).collect();
+        askers.sort_unstable();
+        let mut asks = askers.into_iter().map(|((_, waiter), key)| (waiter, self.to_ask(pool, key)));
+        asks.find(|(_, workers)| !workers.is_empty())
+    }
+
+    fn to_ask(&self, pool: &PoolId, key: &QueueKey) -> Vec<WorkerId> {
+        let (share, index) = (&self.index.shares[pool], &self.index.pools[pool]);
+        let queue = &index.wait_queues[key];
+        if let Some(name) = &key.0.0 {
+            let worker = self.named(pool, name, queue).filter(|worker| {
+                let listed = |leases: &std::collections::BTreeMap<_, _>| {
+                    leases.contains_key(&(worker.drain.is_some(), worker.token))
+                };
+                share.yielding.get(&worker.class).is_some_and(listed)
+            });
+            return worker.map(|worker| worker.id.clone()).into_iter().collect();
+        }
+        // What is free is kept for an acquire of several: for this one, or for one that goes first.
+        let free = if key.1 > 1 { index.fitting(queue)[StateKind::Available as usize] } else { 0 };
+        let count = usize::try_from(u64::from(key.1).saturating_sub(free)).unwrap_or(0).max(1);
+        let names = share.to_ask(queue, count).into_iter();
+        names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()
+    }
+
+    /// A worker, and the others that were granted with it to one acquire: such a job is of no use with a part of them.
+    fn whole_job(&self, id: &WorkerId) -> Vec<WorkerId> {
+        let grant =
+            |id: &WorkerId| self.workers.get(id)?.lease().map(|lease| (lease.granted, lease.secret, &lease.job));
+        let (epoch, near) = (self.workers.get(id).map_or(0, |worker| worker.token.0), u64::from(limits::COUNT_MAX));
+        let epochs = (false, Token(epoch.saturating_sub(near)))..(false, Token(epoch + near));
+        let near = self.index.shares[&id.pool].yielding.values().flat_map(|leases| leases.range(epochs.clone()));
+        let near = near.map(|(_, name)| WorkerId { pool: id.pool.clone(), name: name.clone() });
+        let others = near.filter(|other| other != id && grant(other) == grant(id));
+        std::iter::once(id.clone()).chain(others).collect()
+    }
+}

@@ -1,0 +1,203 @@
+//! Grants in a shared pool: whose turn it is, and what a grant and the end of a lease do to a team's lines.
+//!
+//! A worker that becomes free goes to the first in turn at once. Free workers are offered anew after each command that may have made
+//! room in a limit, or changed what is kept for an acquire of several.
+//!
+//! Never here: the order itself, see `sharing.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::command::AcquireWorker;
+use crate::id::{PoolId, WaiterId, WorkerId};
+use crate::limits;
+use crate::refusal::Refusal;
+use crate::selector::Labels;
+use crate::sharing::usage::Ended;
+use crate::sharing::{Grounds, Party, Turn};
+use crate::state::State;
+use crate::time::{LogTime, Millis};
+use crate::violation::Violations;
+use crate::waiter::{Place, QueueKey, Waiter};
+use crate::worker::StateKind;
+
+use super::entry::Entry;
+use super::grants::first_free;
+
+impl Entry<'_> {
+    /// The refusal of an acquire that a limit holds back, should it not wait. Fails where it wants more than a limit ever allows.
+    pub(super) fn held_back(&self, acquire: &AcquireWorker, count: u32, at: Place) -> Result<Option<Refusal>, Refusal> {
+        let Some(share) = self.state.index.shares.get(&acquire.pool) else { return Ok(None) };
+        let (sharing, index) = (&share.sharing, &self.state.index.pools[&acquire.pool]);
+        let counters = sharing.counters(&acquire.job_labels);
+        let mut violations = Violations::default();
+        if let Some(counter) = counters.iter().find(|counter| sharing.bound(counter) < u64::from(count)) {
+            violations.add("count", format!("must not exceed the pool's limit: {}", sharing.applied(counter)));
+        }
+        violations.refuse()?;
+        let counter = share.held_by(index, &counters, count, (sharing.makes_way(&acquire.job_labels), at));
+        Ok(counter.map(|counter| Refusal::LimitReached {
+            pool: acquire.pool.clone(),
+            limit: sharing.applied(counter).to_string(),
+            waiting: index.waiting,
+        }))
+    }
+
+    /// Serves the pools in which the last command may have given somebody a turn.
+    pub(super) fn serve_unsettled(&mut self) {
+        while let Some(pool) = self.state.unsettled.pop_first() {
+            if self.state.has_kept(&pool) {
+                self.serve_pool(&pool);
+                self.state.unsettled.remove(&pool);
+            }
+        }
+    }
+
+    /// [`Self::serve_waiter`] in a shared pool.
+    pub(super) fn serve_in_turn(&mut self, id: &WorkerId) {
+        let class = self.state.workers.get(id).expect("the caller has found the worker").class;
+        while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
+            if self.state.count_of(turn.place.1) > 1 {
+                self.state.unsettled.insert(id.pool.clone());
+                return;
+            }
+            if self.grants_left == 0 {
+                self.state.set_grants_pending(&id.pool, true);
+                return;
+            }
+            if self.grant_waiter(std::slice::from_ref(id), turn.place.1, Some(turn)) {
+                return;
+            }
+        }
+    }
+
+    /// [`Self::serve_pool`] in a shared pool.
+    pub(super) fn serve_all_in_turn(&mut self, pool: &PoolId) -> (u32, bool) {
+        let mut granted = 0;
+        while let Some((turn, workers)) = self.state.next_grant(pool) {
+            if workers.len() > self.grants_left {
+                return (granted, true);
+            }
+            granted += u32::from(self.grant_waiter(&workers, turn.place.1, Some(turn)));
+        }
+        (granted, false)
+    }
+
+    /// A waiter has got its workers in this turn: its line goes behind those of its equals.
+    pub(super) fn served(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
+        let share = &self.state.index.shares[&waiter.pool];
+        let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
+        let counters = sharing.counters(&waiter.job_labels);
+        let filled = counters.iter().find(|counter| share.used[*counter] >= sharing.bound(counter));
+        let grounds = Grounds {
+            team: sharing.share_by.as_ref().map(|_| party.team.clone()),
+            has: turn.has,
+            late: !turn.in_time,
+            makes_way: turn.makes_way,
+            filled: filled.map(|counter| sharing.applied(counter)),
+        };
+        if grounds.team.is_some() {
+            self.state.set_since(&waiter.pool, (&party, &(waiter.key.clone(), count)), self.now());
+        }
+        grounds
+    }
+
+    /// Counts a lease that is about to end. `is_over`: its holder has ended it, so its length is that of a job.
+    pub(super) fn count_lease(&mut self, id: &WorkerId, is_over: bool) {
+        if self.state.feature_level() < limits::SHARING_LEVEL {
+            return;
+        }
+        let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
+        let is_usual = is_over && !sharing.makes_way(&lease.job_labels);
+        let ended = Ended { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
+        let account = sharing.account(&lease.job_labels);
+        if sharing.share_by.is_some() {
+            let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));
+            self.stand_back(&party, (id, worker.class), until);
+        }
+        self.state.count_usage(&id.pool, account, &ended);
+    }
+
+    /// A party that gives up the last of the workers for which it waits stands back by as long as it had it. So teams share the time of
+    /// a rare worker, not the number of jobs. All its lines that fit do or none, else one could keep the worker from another for ever.
+    fn stand_back(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
+        let (share, queues) = (&self.state.index.shares[&id.pool], &self.state.index.pools[&id.pool].wait_queues);
+        let fits = |key: &QueueKey| {
+            key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(&class)
+        };
+        let keeps_one = |key: &QueueKey| {
+            let mut others = share.has[party].iter().filter(|(other, count)| **other != class || **count > 1);
+            key.0.0.is_none() && others.any(|(class, _)| queues[key].classes.contains(class))
+        };
+        let lines = || share.lines_of(party).filter(|(key, _)| fits(key));
+        if lines().any(|(key, _)| keeps_one(key)) {
+            return;
+        }
+        for (key, since) in lines().map(|(key, since)| (key.clone(), since)).collect::<Vec<_>>() {
+            self.state.set_since(&id.pool, (party, &key), since.map_or(until, |since| since.max(until)));
+        }
+    }
+}
+
+impl State {
+    /// The time to live of a lease. A job that makes way has at most the pool's, so that it can be gone soon.
+    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, asked: Millis) -> Millis {
+        if !self.index.shares.get(pool).is_some_and(|share| share.sharing.makes_way(job_labels)) {
+            return asked;
+        }
+        asked.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
+    }
+
+    /// The first in turn for a worker of a class; with its name, also among those who wait for this very one.
+    pub(crate) fn first_in_turn(&mut self, pool: &PoolId, class: u32, name: Option<&Arc<str>>) -> Option<Turn> {
+        let index = &self.index.pools[pool];
+        if index.waiting == 0 {
+            return None;
+        }
+        let named = name.into_iter().flat_map(|name| index.named(name));
+        let named = named.filter(|(_, queue)| queue.classes.contains(&class)).map(|(key, _)| key);
+        let keys: Vec<_> = index.classes[&class].wait_keys.iter().chain(named).collect();
+        let late_before = self.log_time() - self.pools.get(pool)?.spec.lease.max;
+        self.index.shares.get_mut(pool)?.first_in_turn(index, &keys, late_before)
+    }
+
+    /// The first in turn of those who can have free workers, with these.
+    pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
+        let (index, share) = (&self.index.pools[pool], &self.index.shares[pool]);
+        let (mut classes, mut named) = (BTreeSet::new(), Vec::new());
+        for (key, queue) in &index.wait_queues {
+            let is_open = || share.is_open(index, key, false) || share.is_open(index, key, true);
+            if let Some(name) = &key.0.0 {
+                let worker = self.named(pool, name, queue).filter(|worker| worker.state.kind() == StateKind::Available);
+                named.extend(worker.filter(|_| is_open()).map(|worker| (worker.class, worker.id.clone())));
+            } else {
+                let mut free = queue.classes.iter().filter(|class| !index.classes[*class].free.is_empty()).peekable();
+                if free.peek().is_some() && is_open() {
+                    classes.extend(free.copied());
+                }
+            }
+        }
+        let mut firsts: BTreeMap<WaiterId, (Turn, Vec<u32>)> = BTreeMap::new();
+        let mut last: Option<(u32, Option<Turn>)> = None;
+        for class in classes {
+            // Each host is a class, and most are wanted by the same queues.
+            let all = &self.index.pools[pool].classes;
+            let known = last.filter(|(other, _)| all[other].wait_keys == all[&class].wait_keys);
+            let turn = known.map_or_else(|| self.first_in_turn(pool, class, None), |(_, turn)| turn);
+            last = Some((class, turn));
+            let Some(turn) = turn else { continue };
+            firsts.entry(turn.place.1).or_insert((turn, Vec::new())).1.push(class);
+        }
+        let mut grants = Vec::new();
+        for (class, id) in named {
+            let turn = self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.count_of(turn.place.1) == 1);
+            grants.extend(turn.map(|turn| (turn, vec![id])));
+        }
+        for (waiter, (turn, classes)) in firsts {
+            let workers = first_free(pool, &self.index.pools[pool], classes.iter(), self.count_of(waiter) as usize);
+            grants.extend(workers.map(|workers| (turn, workers)));
+        }
+        grants.into_iter().min_by_key(|(turn, _)| *turn)
+    }
+}

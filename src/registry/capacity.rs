@@ -1,0 +1,137 @@
+//! The size of a pool, for `pool stats`: what each team has and had, how many workers are missing, and which hosts could go.
+//!
+//! A signal for people and autoscalers. Never here: starting or stopping hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::id::{PoolId, WorkerId};
+use crate::job::HOST_LABEL;
+use crate::queue::{Demand, Outlook, Wanting, coming};
+use crate::selector::Selector;
+use crate::sharing::Team;
+use crate::sharing::usage::Usage;
+use crate::state::State;
+use crate::time::{LogTime, Millis};
+use crate::worker::StateKind;
+
+/// A pool is large enough if all who wait would begin within this time.
+pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
+/// Workers of a class that are asked when they had their last job: so many from each end of the order of choice.
+const WORKERS_ASKED: usize = 64;
+
+/// What a team has, wants and had.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TeamFigures {
+    /// Workers that it has.
+    pub has: u64,
+    /// Those of them whose jobs make way.
+    pub yielding: u64,
+    /// Its jobs that wait.
+    pub waiting: u64,
+    /// When the oldest of them came.
+    pub waits_since: Option<LogTime>,
+    /// Its leases that have ended.
+    pub had: Usage,
+}
+
+/// A host without a job.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IdleHost {
+    /// When its last job ended, or it joined.
+    pub since: LogTime,
+    /// Its name.
+    pub host: Arc<str>,
+    /// Its workers in this pool.
+    pub workers: u64,
+}
+
+impl State {
+    /// What the teams of a pool have and had. Without `share_by` there is one, with the empty name.
+    pub fn teams_of(&self, pool: &PoolId) -> BTreeMap<Team, TeamFigures> {
+        let is_by_team = self.pools.get(pool).is_some_and(|pool| pool.spec.placement.sharing.share_by.is_some());
+        let mut teams: BTreeMap<_, TeamFigures> = BTreeMap::new();
+        for (team, had) in self.usage(pool) {
+            teams.entry(if is_by_team { team.clone() } else { Team::default() }).or_default().had.add(had);
+        }
+        let Some(share) = self.index.shares.get(pool) else {
+            let busy = self.index.pools.get(pool).map_or(0, |index| index.counts[StateKind::Busy as usize]);
+            if busy > 0 {
+                teams.entry(Team::default()).or_default().has = busy;
+            }
+            return teams;
+        };
+        for (party, leases) in &share.has {
+            let (team, leases) = (teams.entry(party.team.clone()).or_default(), leases.values().sum::<u64>());
+            team.has += leases;
+            team.yielding += if party.makes_way { leases } else { 0 };
+        }
+        teams
+    }
+
+    /// The hosts whose workers in service are all free and wanted by nobody, the longest idle first.
+    pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
+        let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
+        let (mut idle, mut needed) = (BTreeMap::<_, IdleHost>::new(), BTreeSet::new());
+        for class in index.classes.values() {
+            let Some(host) = class.labels.get(HOST_LABEL) else { continue };
+            let workers = class.free.len() as u64;
+            if coming(&class.counts) > workers || !class.wait_keys.is_empty() {
+                needed.insert(host);
+            } else if workers > 0 {
+                let asked = class.free.iter().take(WORKERS_ASKED).chain(class.free.iter().rev().take(WORKERS_ASKED));
+                let rows =
+                    asked.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
+                let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
+                let known = idle.entry(host).or_insert_with(|| IdleHost { since, host: host.clone(), workers: 0 });
+                (known.since, known.workers) = (known.since.max(since), known.workers + workers);
+            }
+        }
+        let mut hosts: Vec<_> = idle.into_values().filter(|idle| !needed.contains(&idle.host)).collect();
+        hosts.sort();
+        hosts
+    }
+}
+
+impl Outlook {
+    /// Adds who waits to the figures of teams.
+    pub fn count_waiting(&self, queue: &[Wanting], teams: &mut BTreeMap<Team, TeamFigures>) {
+        for (waiter, _) in queue {
+            let team = teams.entry(self.sharing.team(&waiter.job_labels)).or_default();
+            team.waiting += 1;
+            team.waits_since = team.waits_since.into_iter().chain([waiter.queued_at]).min();
+        }
+    }
+
+    /// With how many more workers all who wait would begin within [`WAIT_ACCEPTED`], by selector, the pickiest first. Jobs that make
+    /// way, are held back or want one very worker do not count: more workers would not help them.
+    pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
+        let mut demand: BTreeMap<_, Demand> = BTreeMap::new();
+        for ((party, key), line) in self.lines(queue).0 {
+            if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
+                && self.fitting.contains_key(key)
+            {
+                demand.entry(key).and_modify(|known| *known = known.plus(*all)).or_insert(*all);
+            }
+        }
+        let mut demand: Vec<_> = demand.into_iter().map(|(key, wanted)| (&self.fitting[key], key, wanted)).collect();
+        demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
+        let mut short: Vec<u64> = Vec::new();
+        for (fitting, _, own) in &demand {
+            // Pickier jobs take some of these workers, and what is added for them serves here as well.
+            let (mut wanted, mut added) = (*own, 0);
+            for ((pickier, _, theirs), for_them) in demand.iter().zip(&short) {
+                if !pickier.classes.is_empty() && pickier.classes.is_subset(&fitting.classes) {
+                    (wanted, added) = (wanted.plus(*theirs), added + for_them);
+                }
+            }
+            // While it is not known how long jobs take, each needs a worker.
+            let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
+            let at_once = self.yielding(fitting) + fitting.workers[StateKind::Available as usize] + added;
+            let (waiting, workers) = (wanted.workers.saturating_sub(at_once), coming(&fitting.workers) + added);
+            short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
+        }
+        let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);
+        short.map(|((_, key, _), short)| (key.1.clone(), short)).collect()
+    }
+}

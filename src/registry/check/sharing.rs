@@ -1,0 +1,150 @@
+//! What must hold of a shared pool.
+//!
+//! Whose turn it is is worked out here from the rows alone, waiter by waiter, and compared with what the index answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{Verdict, hold};
+use crate::id::PoolId;
+use crate::limits;
+use crate::queue::COMING;
+use crate::selector::{Labels, Selector};
+use crate::sharing::{Sharing, Turn};
+use crate::state::State;
+use crate::waiter::{Waiter, rank};
+use crate::worker::Worker;
+
+/// The rows of one pool.
+struct Rows<'a> {
+    state: &'a State,
+    sharing: &'a Sharing,
+    workers: Vec<&'a Worker>,
+    /// In the order of their places.
+    waiters: Vec<&'a Waiter>,
+}
+
+impl State {
+    pub(super) fn check_sharing(&self) -> Verdict {
+        hold(self.unsettled.is_empty(), || "a pool is left unserved".into())?;
+        let firsts: Vec<_> = self.index.shares.values().flat_map(|share| share.first_waiters()).collect();
+        for (id, _) in self.since.iter() {
+            hold(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a since, and is not first"))?;
+        }
+        for (id, waiter) in self.asked.iter() {
+            let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
+            let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
+            let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is on its way to nobody"))?;
+            hold(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is asked for, and does not come"))?;
+            let may_ask = !share.sharing.makes_way(&waiter.job_labels);
+            let few = share.asked_for(waiter.id).count() <= self.count_of(waiter.id) as usize;
+            hold(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
+        }
+        for ((pool, _), _) in self.usage.iter() {
+            hold(self.pools.get(pool).is_some(), || format!("usage of no pool {pool}"))?;
+        }
+        for (pool, _) in self.pools.iter() {
+            hold(self.usage(pool).count() <= limits::TEAMS_PER_POOL_MAX, || format!("{pool} has too many teams"))?;
+        }
+        self.index
+            .shares
+            .keys()
+            .try_for_each(|pool| self.check_turns(pool).map_err(|why| format!("pool {pool}: {why}")))
+    }
+
+    fn check_turns(&self, pool: &PoolId) -> Verdict {
+        let (index, row) = (&self.index.pools[pool], self.pools.get(pool).ok_or("it has no row")?);
+        if index.waiting == 0 {
+            return Ok(());
+        }
+        let mut waiters: Vec<_> = self.waiters.iter().map(|(_, row)| row).filter(|row| row.pool == *pool).collect();
+        waiters.sort_by_key(|waiter| (waiter.rank, waiter.id));
+        let workers = self.workers().filter(|worker| worker.id.pool == *pool).collect();
+        let rows = Rows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
+        let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_open(waiter)).collect();
+        // A copy, since asking sorts. It has the orders as they were kept.
+        let mut share = self.index.shares[pool].clone();
+        let late_before = self.log_time() - row.spec.lease.max;
+        let mut is_anybody_late = false;
+        let mut free: BTreeMap<_, u32> = BTreeMap::new();
+        for worker in &rows.workers {
+            let first = rows.first_for(worker, &open, late_before);
+            let fits = |key: &&crate::waiter::QueueKey| rows.fits(&key.0, worker);
+            let keys: Vec<_> = index.wait_queues.keys().filter(fits).collect();
+            let found = share.first_in_turn(index, &keys, late_before);
+            hold(found == first, || format!("first for {} is {first:?}, not {found:?}", worker.id))?;
+            is_anybody_late |= first.is_some_and(|turn| !turn.in_time);
+            if let Some(turn) = first.filter(|_| worker.state.kind() == crate::worker::StateKind::Available) {
+                *free.entry(turn.place.1).or_default() += 1;
+            }
+        }
+        // Time alone can put a late waiter before one for which workers are kept. It is served with the pool's next change.
+        let excused = row.grants_pending || (is_anybody_late && share.several > 0);
+        let unserved = free.iter().find(|(waiter, free)| **free >= self.count_of(**waiter));
+        hold(excused || unserved.is_none(), || format!("waiter {unserved:?} could have its workers"))
+    }
+}
+
+impl Rows<'_> {
+    fn fits(&self, (name, selector): &crate::waiter::WaitKey, worker: &Worker) -> bool {
+        name.as_ref().is_none_or(|name| *name == worker.id.name) && selector.matches(self.state.labels(worker))
+    }
+
+    fn count(&self, waiter: &Waiter) -> u64 {
+        u64::from(self.state.count_of(waiter.id))
+    }
+
+    fn is_hopeful(&self, waiter: &Waiter) -> bool {
+        let coming = |worker: &&&Worker| COMING.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
+        self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
+    }
+
+    /// Whether a waiter has a turn.
+    fn is_open(&self, waiter: &Waiter) -> bool {
+        let at = |waiter: &Waiter| (self.sharing.makes_way(&waiter.job_labels), waiter.rank, waiter.id);
+        let has_room = |counter| {
+            let counts = |labels: &Labels| self.sharing.counters(labels).contains(counter);
+            let leases = self.workers.iter().filter_map(|worker| worker.lease());
+            let (used, bound) = (leases.filter(|lease| counts(&lease.job_labels)).count(), self.sharing.bound(counter));
+            let keepers = self.waiters.iter().filter(|other| {
+                (2..=bound).contains(&self.count(other)) && counts(&other.job_labels) && self.is_hopeful(other)
+            });
+            let keeper = keepers.min_by_key(|other| at(other)).filter(|other| at(other) < at(waiter));
+            used as u64 + keeper.map_or(0, |keeper| self.count(keeper)) + self.count(waiter) <= bound
+        };
+        self.is_hopeful(waiter) && self.sharing.counters(&waiter.job_labels).iter().all(has_room)
+    }
+
+    fn first_for(&self, worker: &Worker, open: &[&Waiter], late_before: crate::time::LogTime) -> Option<Turn> {
+        let mut rivals: Vec<_> = open.iter().filter(|waiter| self.fits(&waiter.key, worker)).collect();
+        let makes_way = rivals.iter().all(|waiter| self.sharing.makes_way(&waiter.job_labels));
+        rivals.retain(|waiter| self.sharing.makes_way(&waiter.job_labels) == makes_way);
+        let classes = |selector: &Selector| {
+            let classes = self.state.classes.iter().filter(|((pool, _), _)| *pool == worker.id.pool);
+            classes.filter(|(_, labels)| selector.matches(labels)).count()
+        };
+        let is_fair = self.sharing.share_by.is_some();
+        let selectors = rivals.iter().filter(|waiter| is_fair && waiter.key.0.is_none()).map(|waiter| &waiter.key.1);
+        let widest = selectors.max_by_key(|selector| (classes(selector), Arc::clone(selector)));
+        let turn = |waiter: &&&Waiter| {
+            let party = self.sharing.party(&waiter.job_labels);
+            let is_its = |labels: &Labels| self.sharing.party(labels) == party;
+            let is_in_line = |other: &&&Waiter| {
+                other.key == waiter.key && self.count(other) == self.count(waiter) && is_its(&other.job_labels)
+            };
+            let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
+            let since = self.state.since.get(&first.id).copied();
+            let (place, stood) = ((waiter.rank, waiter.id), since.unwrap_or_default().max(first.queued_at));
+            if is_fair && !makes_way && stood < late_before {
+                return Turn { makes_way, in_time: false, has: 0, standing: stood.0, place };
+            }
+            let counted = self.workers.iter().filter(|worker| {
+                worker.lease().is_some_and(|lease| is_its(&lease.job_labels))
+                    && widest.is_some_and(|selector| selector.matches(self.state.labels(worker)))
+            });
+            let standing = waiter.rank.max(since.map_or(0, |since| rank(since, 0)));
+            Turn { makes_way, in_time: true, has: counted.count() as u64, standing, place }
+        };
+        rivals.iter().map(turn).min()
+    }
+}

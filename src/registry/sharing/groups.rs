@@ -1,0 +1,60 @@
+//! An ordered set whose members are grouped by the limits that they count in.
+//!
+//! A full limit holds back a whole group. So the search for the first member that is not held back asks only the first of each group.
+
+use std::collections::BTreeSet;
+
+use super::Counters;
+
+/// Members `T` of owners `O`. Two flat sets, since a set for each owner would take three times the memory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Groups<O, T> {
+    members: BTreeSet<(O, Counters, T)>,
+    /// The least member of each group.
+    fronts: BTreeSet<(O, T, Counters)>,
+}
+
+impl<O: Ord + Clone, T: Ord + Copy + Default> Groups<O, T> {
+    pub(super) fn insert(&mut self, owner: &O, counters: &Counters, member: T) {
+        let front = self.front(owner, counters);
+        self.members.insert((owner.clone(), counters.clone(), member));
+        if front.is_none_or(|front| member < front) {
+            self.move_front(owner, counters, front, Some(member));
+        }
+    }
+
+    pub(super) fn remove(&mut self, owner: &O, counters: &Counters, member: T) {
+        let front = self.front(owner, counters);
+        self.members.remove(&(owner.clone(), counters.clone(), member));
+        if front == Some(member) {
+            self.move_front(owner, counters, front, self.front(owner, counters));
+        }
+    }
+
+    /// The least member of each of an owner's groups, in their order.
+    pub(super) fn fronts_of(&self, owner: &O) -> impl Iterator<Item = (T, &Counters)> {
+        let from = self.fronts.range((owner.clone(), T::default(), Counters::default())..);
+        from.take_while(move |(of, ..)| of == owner).map(|(_, member, counters)| (*member, counters))
+    }
+
+    /// The same of all owners.
+    pub(super) fn fronts(&self) -> impl Iterator<Item = (T, &Counters)> {
+        self.fronts.iter().map(|(_, member, counters)| (*member, counters))
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = (T, &Counters)> {
+        self.members.iter().map(|(_, counters, member)| (*member, counters))
+    }
+
+    fn front(&self, owner: &O, counters: &Counters) -> Option<T> {
+        let (of, group, member) = self.members.range((owner.clone(), counters.clone(), T::default())..).next()?;
+        (of == owner && group == counters).then_some(*member)
+    }
+
+    fn move_front(&mut self, owner: &O, counters: &Counters, from: Option<T>, to: Option<T>) {
+        if let Some(from) = from {
+            self.fronts.remove(&(owner.clone(), from, counters.clone()));
+        }
+        self.fronts.extend(to.map(|to| (owner.clone(), to, counters.clone())));
+    }
+}

@@ -1,0 +1,298 @@
+//! The index of a shared pool: what each team has, how full each limit is, who waits in which line, and which jobs could make way.
+//!
+//! Pools without the settings have none, and pay nothing for it.
+//!
+//! Invariants
+//! * It equals one that is built anew from the tables; `State::check` compares them.
+//!
+//! Never here: changes of rows, see `rows.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+
+use super::lane::{Lane, Scope, Search};
+use super::{Counter, Counters, Party, Sharing, Team, Turn};
+use crate::id::{Token, WaiterId};
+use crate::index::{PoolIndex, WaitQueue};
+use crate::selector::Labels;
+use crate::time::LogTime;
+use crate::waiter::{Place, QueueKey, Waiter};
+
+/// Sorts before every queue.
+static LEAST: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
+
+/// Leases by the class of their workers.
+pub(crate) type ByClass = BTreeMap<u32, u64>;
+
+/// The order in which jobs are asked to make way, the greatest first: whether it is leaving already, then the lease's epoch.
+pub(crate) type YieldKey = (bool, Token);
+
+/// The index of one pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ShareIndex {
+    pub(crate) sharing: Sharing,
+    pub(crate) has: BTreeMap<Party, ByClass>,
+    pub(crate) used: BTreeMap<Counter, u64>,
+    /// Workers whose jobs could make way for a waiter, by class.
+    pub(crate) yielding: BTreeMap<u32, BTreeMap<YieldKey, Arc<str>>>,
+    /// By queue; the second lane has those that make way.
+    lanes: BTreeMap<QueueKey, [Lane; 2]>,
+    /// The queues in which a party has a line.
+    lines: BTreeSet<(Party, QueueKey)>,
+    /// Waiters for several workers, by the limits in which they keep room.
+    keepers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
+    /// How many waiters want several workers.
+    pub(crate) several: u64,
+    /// The workers that are on their way to a waiter.
+    pub(crate) asked: BTreeSet<(WaiterId, Arc<str>)>,
+    /// The room that those waiters will take.
+    promised: BTreeMap<Counter, u64>,
+}
+
+/// The first waiter of a line, before and after a change.
+pub(crate) type FirstWaiters = (Option<WaiterId>, Option<WaiterId>);
+
+impl ShareIndex {
+    pub(crate) fn new(sharing: &Sharing) -> Self {
+        Self { sharing: sharing.clone(), ..Self::default() }
+    }
+
+    /// The party of a job, with the text of its name that the index has already: each job has a copy of its own, and to fetch those
+    /// from memory would take most of a search.
+    fn party(&self, job_labels: &Labels) -> Party {
+        let party = self.sharing.party(job_labels);
+        let waiting = || self.lines.range((party.clone(), LEAST.clone())..).next().map(|(known, _)| known);
+        let known = self.has.get_key_value(&party).map(|(known, _)| known).or_else(waiting);
+        known.filter(|known| **known == party).cloned().unwrap_or(party)
+    }
+
+    /// Counts a lease in (1) or out (-1). Returns whether it counts in a limit.
+    pub(crate) fn count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
+        let (party, counters) = (self.party(job_labels), self.sharing.counters(job_labels));
+        for counter in counters.iter() {
+            add(&mut self.used, counter, by);
+        }
+        let classes = self.has.entry(party.clone()).or_default();
+        add(classes, &class, by);
+        if classes.is_empty() {
+            self.has.remove(&party);
+        }
+        for key in queues_of(&self.lines, &party) {
+            let lanes = self.lanes.get_mut(key).expect("every line has a lane");
+            lanes[usize::from(party.makes_way)].count(&party.team, worker, by);
+        }
+        !counters.is_empty()
+    }
+
+    /// Takes a waiter in or out.
+    pub(crate) fn list(&mut self, pool: &PoolIndex, (waiter, count): (&Waiter, u32), comes: bool) -> FirstWaiters {
+        let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
+        let key = (waiter.key.clone(), count);
+        self.lanes.entry(key.clone()).or_default();
+        self.list_asker((waiter, count), comes);
+        let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
+        let has = |_: &Team, scope: &Scope| has_of(self.has.get(&party), pool, scope);
+        let (before, after) = lanes[usize::from(party.makes_way)].list((&party.team, &counters), waiter, comes, &has);
+        if lanes.iter().all(|lane| lane.lines.is_empty()) {
+            self.lanes.remove(&key);
+        }
+        if count > 1 {
+            self.several = self.several.strict_add_signed(if comes { 1 } else { -1 });
+            for counter in counters.iter() {
+                self.list_keeper(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), comes);
+            }
+        }
+        match (before, after) {
+            (None, _) => drop(self.lines.insert((party, key))),
+            (_, None) => drop(self.lines.remove(&(party, key))),
+            (Some(_), Some(_)) => {}
+        }
+        (before.map(|line| line.first.1), after.map(|line| line.first.1))
+    }
+
+    fn list_keeper(&mut self, counter: &Counter, key: &QueueKey, keeper: (bool, Place), comes: bool) {
+        let queues = self.keepers.entry(counter.clone()).or_default();
+        let keepers = queues.entry(key.clone()).or_default();
+        if comes {
+            keepers.insert(keeper);
+            return;
+        }
+        keepers.remove(&keeper);
+        if keepers.is_empty() {
+            queues.remove(key);
+        }
+        if queues.is_empty() {
+            self.keepers.remove(counter);
+        }
+    }
+
+    /// Lists a waiter as one that may ask, or as one for which workers are on their way; or takes that back.
+    fn list_asker(&mut self, (waiter, count): (&Waiter, u32), comes: bool) {
+        if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
+            return;
+        }
+        let counters = self.sharing.counters(&waiter.job_labels);
+        if self.asked_for(waiter.id).next().is_some() {
+            let by = if comes { i64::from(count) } else { -i64::from(count) };
+            counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
+            return;
+        }
+        let askers = &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].askers;
+        if comes {
+            askers.insert(&(), &counters, (waiter.queued_at, waiter.id));
+        } else {
+            askers.remove(&(), &counters, (waiter.queued_at, waiter.id));
+        }
+    }
+
+    /// Notes that a worker is on its way to a waiter, or is not any more.
+    pub(crate) fn list_asked(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, comes: bool) {
+        self.list_asker(waiter, false);
+        let pair = (waiter.0.id, worker.clone());
+        if comes {
+            self.asked.insert(pair);
+        } else {
+            self.asked.remove(&pair);
+        }
+        self.list_asker(waiter, true);
+    }
+
+    /// The workers that are on their way to a waiter.
+    pub(crate) fn asked_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
+        self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
+    }
+
+    /// Lists the lease of a worker as one that could make way, under this key; or as none.
+    pub(crate) fn list_yielding(&mut self, (class, epoch): (u32, Token), name: &Arc<str>, leaving: Option<bool>) {
+        let leases = self.yielding.entry(class).or_default();
+        leases.remove(&(false, epoch));
+        leases.remove(&(true, epoch));
+        leases.extend(leaving.map(|leaving| ((leaving, epoch), name.clone())));
+        if leases.is_empty() {
+            self.yielding.remove(&class);
+        }
+    }
+
+    /// Sets the `since` of a line, if there is one. Returns its first waiter.
+    pub(crate) fn set_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
+        self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_since(&party.team, since)
+    }
+
+    /// The queues in which a party has a line, each with the line's `since`.
+    pub(crate) fn lines_of<'a>(&'a self, party: &'a Party) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
+        let since = |key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].since;
+        queues_of(&self.lines, party).map(move |key| (key, since(key)))
+    }
+
+    /// The first waiter of every line, with its party.
+    pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&Party, WaiterId)> {
+        let first = |party: &Party, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
+        self.lines.iter().map(move |(party, key)| (party, first(party, key)))
+    }
+
+    /// The counters in which somebody waits, some of them several times.
+    pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
+        self.lanes.values().flatten().flat_map(|lane| lane.waiters.fronts()).flat_map(|(_, counters)| counters.iter())
+    }
+
+    /// The limit that holds back who wants `count` workers at this place: it has too little room, or keeps that for an earlier
+    /// waiter that wants several.
+    pub(crate) fn held_by<'a>(
+        &self,
+        pool: &PoolIndex,
+        counters: &'a Counters,
+        count: u32,
+        at: (bool, Place),
+    ) -> Option<&'a Counter> {
+        counters.iter().find(|counter| self.room(pool, counter, at) < u64::from(count))
+    }
+
+    fn room(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
+        let bound = self.sharing.bound(counter);
+        let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
+        let Some(queues) = self.keepers.get(counter).filter(|_| room > 0) else { return room };
+        let hopeful = queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
+        let first = hopeful.filter_map(|(key, keepers)| Some((*keepers.first()?, key.1))).min();
+        room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
+    }
+
+    /// Whether a waiter in a lane has a turn: no limit holds it back, and it does not wait in vain for several.
+    pub(crate) fn is_open(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
+        let is_held = |place, counters| self.held_by(pool, counters, key.1, (makes_way, place)).is_some();
+        let lane = &self.lanes[key][usize::from(makes_way)];
+        pool.first_in_turn(key).is_some() && lane.waiters.fronts().any(|((place, _), of)| !is_held(place, of))
+    }
+
+    /// How many of a queue neither make way nor are held back, and the first of them.
+    pub(crate) fn unheld(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
+        let all = self.lanes[key][0].waiters.members();
+        let open = all.filter(|((place, _), counters)| self.held_by(pool, counters, key.1, (false, *place)).is_none());
+        let (count, first) = open.fold((0, None), |(count, first): (u64, Option<Place>), ((place, _), _)| {
+            (count + 1, first.into_iter().chain([place]).min())
+        });
+        (count, first.map(|(_, id)| id))
+    }
+
+    /// The first in turn among the waiters of these queues, which all fit one worker.
+    pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
+        let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
+            let open: Vec<_> = keys.iter().copied().filter(|key| self.is_open(pool, key, makes_way)).collect();
+            (!open.is_empty()).then_some((makes_way, open))
+        })?;
+        let is_fair = self.sharing.share_by.is_some();
+        let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
+        let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
+        let has =
+            |team: &Team, scope: &Scope| has_of(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope);
+        for key in &open {
+            self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)].sort(&scope, &has);
+        }
+        let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };
+        let first = |key: &&QueueKey| {
+            let is_held =
+                |counters: &Counters, place| self.held_by(pool, counters, key.1, (makes_way, place)).is_some();
+            let search = Search { makes_way, scope: &scope, late_before, is_held: &is_held };
+            self.lanes[*key][usize::from(makes_way)].first(&search)
+        };
+        open.iter().filter_map(first).min()
+    }
+
+    /// The waiter of a queue that has waited the longest of those for which a job may be asked to make way, if it came by then.
+    pub(crate) fn first_asker(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
+        // Behind all that keep room, so that nobody is stopped for a waiter that a limit then holds back.
+        let last = (false, (u64::MAX, WaiterId(u64::MAX)));
+        let has_room = |counter: &Counter| {
+            let is_keeper = key.1 > 1;
+            let room = self.room(pool, counter, if is_keeper { Default::default() } else { last });
+            room >= self.promised.get(counter).copied().unwrap_or(0) + u64::from(key.1)
+        };
+        let mut ripe = self.lanes[key][0].askers.fronts().take_while(|((came, _), _)| *came <= by);
+        ripe.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
+    }
+
+    /// The leases that could make way for a queue's waiters: as many as are wanted, those that are asked first.
+    pub(crate) fn to_ask(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
+        let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
+        let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();
+        leases.sort_unstable_by(|one, other| other.cmp(one));
+        leases.into_iter().take(count).map(|(_, name)| name).collect()
+    }
+}
+
+fn queues_of<'a>(lines: &'a BTreeSet<(Party, QueueKey)>, party: &'a Party) -> impl Iterator<Item = &'a QueueKey> {
+    lines.range((party.clone(), LEAST.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
+}
+
+fn has_of(leases: Option<&ByClass>, pool: &PoolIndex, scope: &Scope) -> u64 {
+    let Some((leases, selector)) = leases.zip(scope.as_ref()) else { return 0 };
+    leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
+}
+
+/// Changes a count; one that is 0 has no entry.
+fn add<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, by: i64) {
+    let count = counts.entry(key.clone()).or_default();
+    *count = count.strict_add_signed(by);
+    if *count == 0 {
+        counts.remove(key);
+    }
+}

@@ -1,0 +1,217 @@
+//! The waiters of one queue of a shared pool, in a line for each team, and the search for the first in turn among them.
+//!
+//! The order of lines depends on which workers are counted, and that on who else waits. So a lane keeps its lines sorted for the last
+//! few selectors by which it was asked. These orders are a cache: they decide nothing, and replicas may differ in them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::groups::Groups;
+use super::{Counters, Team, Turn};
+use crate::id::WaiterId;
+use crate::selector::{Labels, Selector};
+use crate::time::LogTime;
+use crate::waiter::{Place, Waiter, rank};
+
+/// Orders that a lane keeps: each grant updates all of them.
+const ORDERS_MAX: usize = 4;
+
+/// The workers that count when teams are compared; `None`: no worker does.
+pub(super) type Scope = Option<Arc<Selector>>;
+
+/// The waiters that want the same workers and as many of them, either those that make way or the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Lane {
+    /// Each with the time when it came.
+    pub(super) waiters: Groups<Team, (Place, LogTime)>,
+    pub(super) lines: BTreeMap<Team, Line>,
+    /// The lines by the time since which they have stood.
+    by_age: BTreeSet<(LogTime, Place, Team)>,
+    /// Waiters for which a job may be asked to make way, by the time when they came.
+    pub(super) askers: Groups<(), (LogTime, WaiterId)>,
+    orders: Orders,
+}
+
+/// A team's waiters in a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Line {
+    pub(super) first: Place,
+    /// When that waiter came.
+    queued_at: LogTime,
+    /// Among equals the line stands as if it had come then. `None` until it is served or stands back.
+    pub(super) since: Option<LogTime>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Orders(Vec<Order>);
+
+#[derive(Debug, Clone)]
+struct Order {
+    scope: Scope,
+    has: BTreeMap<Team, u64>,
+    /// What the team has, the line's standing and its first waiter.
+    turns: BTreeSet<(u64, u64, Place, Team)>,
+}
+
+/// How a lane is searched.
+pub(super) struct Search<'a> {
+    pub(super) makes_way: bool,
+    pub(super) scope: &'a Scope,
+    /// Lines that have stood since before are late.
+    pub(super) late_before: LogTime,
+    /// Whether the waiter at a place is held back.
+    pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
+}
+
+impl PartialEq for Orders {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Orders {}
+
+impl Line {
+    fn stood(self) -> LogTime {
+        self.since.map_or(self.queued_at, |since| since.max(self.queued_at))
+    }
+
+    fn standing(self, (own, _): Place) -> u64 {
+        self.since.map_or(own, |since| own.max(rank(since, 0)))
+    }
+}
+
+impl Order {
+    fn key(has: u64, team: &Team, line: Line) -> (u64, u64, Place, Team) {
+        (has, line.standing(line.first), line.first, team.clone())
+    }
+
+    fn add(&mut self, team: &Team, line: Line, has: u64) {
+        self.has.insert(team.clone(), has);
+        self.turns.insert(Self::key(has, team, line));
+    }
+
+    fn remove(&mut self, team: &Team, line: Line) -> u64 {
+        let has = self.has.remove(team).expect("an order has every line");
+        self.turns.remove(&Self::key(has, team, line));
+        has
+    }
+}
+
+impl Lane {
+    /// Takes a waiter in or out. Returns its team's line before and after.
+    pub(super) fn list(
+        &mut self,
+        (team, counters): (&Team, &Counters),
+        waiter: &Waiter,
+        comes: bool,
+        has: &dyn Fn(&Team, &Scope) -> u64,
+    ) -> (Option<Line>, Option<Line>) {
+        let member = ((waiter.rank, waiter.id), waiter.queued_at);
+        if comes {
+            self.waiters.insert(team, counters, member);
+        } else {
+            self.waiters.remove(team, counters, member);
+        }
+        let before = self.lines.get(team).copied();
+        let since = before.and_then(|line| line.since);
+        let after = self.waiters.fronts_of(team).next().map(|((first, queued_at), _)| Line { first, queued_at, since });
+        self.replace(team, before, after, has);
+        (before, after)
+    }
+
+    /// Sets the `since` of a line. Returns its first waiter.
+    pub(super) fn set_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
+        let line = *self.lines.get(team)?;
+        let has = |_: &Team, _: &Scope| unreachable!("the line is in every order");
+        self.replace(team, Some(line), Some(Line { since: Some(since), ..line }), &has);
+        Some(line.first.1)
+    }
+
+    fn replace(&mut self, team: &Team, before: Option<Line>, after: Option<Line>, has: &dyn Fn(&Team, &Scope) -> u64) {
+        if before == after {
+            return;
+        }
+        if let Some(line) = before {
+            self.lines.remove(team);
+            self.by_age.remove(&(line.stood(), line.first, team.clone()));
+        }
+        if let Some(line) = after {
+            self.lines.insert(team.clone(), line);
+            self.by_age.insert((line.stood(), line.first, team.clone()));
+        }
+        for order in &mut self.orders.0 {
+            let known = before.map(|line| order.remove(team, line));
+            if let Some(line) = after {
+                order.add(team, line, known.unwrap_or_else(|| has(team, &order.scope)));
+            }
+        }
+    }
+
+    /// A team that waits here has got or lost a worker with these labels.
+    pub(super) fn count(&mut self, team: &Team, worker: &Labels, by: i64) {
+        let line = *self.lines.get(team).expect("the caller has found the line");
+        for order in &mut self.orders.0 {
+            if order.scope.as_ref().is_some_and(|selector| selector.matches(worker)) {
+                let has = order.remove(team, line);
+                order.add(team, line, has.strict_add_signed(by));
+            }
+        }
+    }
+
+    /// Makes sure that the lines are sorted for a scope.
+    pub(super) fn sort(&mut self, scope: &Scope, has: &dyn Fn(&Team, &Scope) -> u64) {
+        let orders = &mut self.orders.0;
+        let order = match orders.iter().position(|order| order.scope == *scope) {
+            Some(at) => orders.remove(at),
+            None => {
+                let has: BTreeMap<_, _> = self.lines.keys().map(|team| (team.clone(), has(team, scope))).collect();
+                let lines = self.lines.iter().zip(has.values());
+                let turns = lines.map(|((team, line), has)| Order::key(*has, team, *line)).collect();
+                Order { scope: scope.clone(), has, turns }
+            }
+        };
+        orders.truncate(ORDERS_MAX - 1);
+        orders.insert(0, order);
+    }
+
+    /// The first in turn, once the lines are sorted for the search's scope.
+    pub(super) fn first(&self, search: &Search<'_>) -> Option<Turn> {
+        let Search { makes_way, late_before, .. } = *search;
+        let open = |team: &Team| {
+            let mut fronts = self.waiters.fronts_of(team);
+            fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
+        };
+        let late = self.by_age.iter().take_while(|(stood, ..)| *stood < late_before);
+        let late = late.map(|(stood, place, team)| {
+            (Turn { makes_way, in_time: false, has: 0, standing: stood.0, place: *place }, team)
+        });
+        if let Some(turn) = least(late, |turn, team| Some(Turn { place: open(team)?, ..turn })) {
+            return Some(turn);
+        }
+        let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has sorted");
+        let in_time = order.turns.iter().map(|(has, standing, place, team)| {
+            (Turn { makes_way, in_time: true, has: *has, standing: *standing, place: *place }, team)
+        });
+        least(in_time, |turn, team| {
+            let place = open(team)?;
+            Some(Turn { standing: self.lines[team].standing(place), place, ..turn })
+        })
+    }
+}
+
+/// The least turn of lines that are sorted by the turn of their first waiters. Where that one is held back, the line's turn is
+/// later, or it has none.
+fn least<'a>(
+    sorted: impl Iterator<Item = (Turn, &'a Team)>,
+    actual: impl Fn(Turn, &Team) -> Option<Turn>,
+) -> Option<Turn> {
+    let mut best = None;
+    for (at_best, team) in sorted {
+        if best.is_some_and(|best| best <= at_best) {
+            break;
+        }
+        best = best.into_iter().chain(actual(at_best, team)).min();
+    }
+    best
+}

@@ -1,0 +1,174 @@
+//! Keeps the index of a shared pool in step with the rows: of leases, of waiters, and its own two tables.
+//!
+//! * `Since`: the `since` of a line, under the id of its first waiter. It moves with the first place.
+//! * `Asked`: the waiter to which a worker is on its way, from when its job is asked until it is clean or the waiter is gone.
+//!
+//! Never here: decisions.
+
+use std::sync::Arc;
+
+use super::index::ShareIndex;
+use super::{MAKE_WAY_ACTOR, Party, Sharing};
+use crate::id::{PoolId, Token, WaiterId, WorkerId};
+use crate::index::PoolIndex;
+use crate::selector::Labels;
+use crate::state::State;
+use crate::time::LogTime;
+use crate::waiter::{QueueKey, Waiter};
+use crate::worker::{StateKind, Worker};
+
+/// A lease as the index counts it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Counted {
+    class: u32,
+    epoch: Token,
+    job_labels: Arc<Labels>,
+}
+
+impl Counted {
+    pub(crate) fn of(worker: &Worker) -> Option<Self> {
+        let lease = worker.lease()?;
+        Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
+    }
+}
+
+impl Worker {
+    /// Whether its job has been asked to make way.
+    pub fn is_making_way(&self) -> bool {
+        self.drain.as_ref().is_some_and(|drain| &*drain.audit.actor == MAKE_WAY_ACTOR)
+    }
+
+    /// Whether it is offered again after its lease, as far as anybody knows.
+    fn comes_back(&self) -> bool {
+        self.cordon.is_none() && self.pending_move.is_none() && self.session.is_some()
+    }
+
+    /// Whether a waiter that has asked for it still counts on it.
+    pub(crate) fn is_on_its_way(&self) -> bool {
+        self.comes_back() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
+    }
+}
+
+impl State {
+    /// Follows a change of a worker's row, before the other indexes do: its class may go with it.
+    pub(crate) fn share_worker(&mut self, id: &WorkerId, before: Option<Counted>) {
+        let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
+        let worker = self.workers.get(id).expect("only workers that exist are changed");
+        let (after, classes) = (Counted::of(worker), &self.index.pools[&id.pool].classes);
+        // What is kept for an acquire of several depends on every worker.
+        let mut may_serve = share.several > 0;
+        if before != after {
+            if let Some(Counted { class, epoch, job_labels }) = &before {
+                may_serve |= share.count((*class, &classes[class].labels), job_labels, -1);
+                share.list_yielding((*class, *epoch), &id.name, None);
+            }
+            if let Some(Counted { class, job_labels, .. }) = &after {
+                share.count((*class, &classes[class].labels), job_labels, 1);
+            }
+        }
+        if may_serve {
+            self.unsettled.insert(id.pool.clone());
+        }
+        if share.sharing.make_way.is_some() {
+            let asked_for = self.asked.get(id).copied().filter(|_| worker.is_on_its_way());
+            self.set_asked(id, asked_for);
+        }
+    }
+
+    /// Sets the waiter to which a worker is on its way.
+    pub(crate) fn set_asked(&mut self, id: &WorkerId, to: Option<WaiterId>) {
+        let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
+        if self.asked.get(id).copied() != to {
+            let before = self.asked.remove(id);
+            for (waiter, comes) in [(before, false), (to, true)] {
+                let Some(waiter) = waiter else { continue };
+                let count = self.counts.get(&waiter).copied().unwrap_or(1);
+                let row = self.waiters.get(&waiter).expect("workers are on their way only to those who wait");
+                share.list_asked((row, count), &id.name, comes);
+            }
+            to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
+        }
+        list_yielding(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
+    }
+
+    /// Takes a waiter in, once the other indexes have it; or out, before its row goes.
+    pub(crate) fn share_waiter(&mut self, pool: &PoolId, id: WaiterId, comes: bool) {
+        let Some(share) = self.index.shares.get(pool) else { return };
+        for name in share.asked_for(id).cloned().collect::<Vec<_>>() {
+            // Its job goes all the same, since it was told; the next waiter may count on it.
+            self.set_asked(&WorkerId { pool: pool.clone(), name }, None);
+        }
+        let count = self.count_of(id);
+        let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
+        let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
+        let (before, after) = share.list(&self.index.pools[pool], (waiter, count), comes);
+        if share.several > 0 || count > 1 {
+            self.unsettled.insert(pool.clone());
+        }
+        if before != after
+            && let Some((since, first)) = before.and_then(|first| self.since.remove(&first)).zip(after)
+        {
+            self.since.put(first, since);
+        }
+    }
+
+    /// Sets the `since` of a line, if there is one.
+    pub(crate) fn set_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
+        if let Some(first) = self.index.shares.get_mut(pool).and_then(|share| share.set_since(party, key, since)) {
+            self.since.put(first, since);
+        }
+    }
+
+    /// Counts a pool's leases and waiters anew, under the settings that it has now.
+    pub(crate) fn reshare(&mut self, pool: &PoolId) {
+        if let Some(old) = self.index.shares.remove(pool) {
+            for (_, first) in old.first_waiters() {
+                self.since.remove(&first);
+            }
+            for (_, name) in old.asked {
+                self.asked.remove(&WorkerId { pool: pool.clone(), name });
+            }
+        }
+        let sharing = self.pools.get(pool).map(|pool| &pool.spec.placement.sharing).filter(|sharing| sharing.is_set());
+        if let Some(sharing) = sharing {
+            let share = self.build_share(pool, &self.index.pools[pool], sharing);
+            self.index.shares.insert(pool.clone(), share);
+        }
+    }
+
+    /// The index of a pool's rows.
+    pub(crate) fn build_share(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
+        let mut share = ShareIndex::new(sharing);
+        let first = WorkerId { pool: pool.clone(), name: Arc::default() };
+        for (id, worker) in self.workers.range(first..).take_while(|(id, _)| id.pool == *pool) {
+            let asked_for = self.asked.get(id);
+            share.asked.extend(asked_for.map(|waiter| (*waiter, id.name.clone())));
+            if let Some(lease) = worker.lease() {
+                share.count((worker.class, &index.classes[&worker.class].labels), &lease.job_labels, 1);
+                list_yielding(&mut share, worker, asked_for.is_some());
+            }
+        }
+        let waiters = || {
+            let places =
+                index.wait_queues.iter().flat_map(|(key, queue)| queue.waiters.iter().map(move |at| (key, at)));
+            places.filter_map(|(key, (_, id))| -> Option<(_, &Waiter)> { Some((key, self.waiters.get(id)?)) })
+        };
+        for (key, waiter) in waiters() {
+            share.list(index, (waiter, key.1), true);
+        }
+        for (key, waiter) in waiters() {
+            if let Some(since) = self.since.get(&waiter.id) {
+                share.set_since(&sharing.party(&waiter.job_labels), key, *since);
+            }
+        }
+        share
+    }
+}
+
+/// Lists a worker among those that could make way for a waiter, or takes it off.
+fn list_yielding(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
+    let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
+    let leaving = worker.drain.is_some();
+    let could = worker.comes_back() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
+    share.list_yielding((worker.class, lease.epoch), &worker.id.name, could.then_some(leaving));
+}

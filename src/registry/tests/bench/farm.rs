@@ -1,0 +1,334 @@
+//! A pool at work on the real registry, second by second: jobs come, wait, run, renew, make way and come again; workers are cleaned.
+//!
+//! For tests and benchmarks of who gets the next worker. What it knows of grants and ends it has from events.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use remuda_registry::command::{AcquireWorker, Bootstrap, JobPresence, OpenSession, WorkerPresence};
+use remuda_registry::lease::{JobOutcome, Renewal};
+use remuda_registry::limits::{FEATURE_LEVEL, FRAME_COMMANDS_MAX, WAIT_MAX};
+use remuda_registry::pool::PoolSpec;
+use remuda_registry::queue::{Standing, Wanting};
+use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
+use remuda_registry::sharing::{MAKE_WAY_ACTOR, Sharing};
+use remuda_registry::worker::{StateKind, Step};
+use remuda_registry::{
+    ClusterId, Command, Event, Fact, Frame, LogTime, Millis, Outcome, PoolId, Refusal, ReplicaId, Request, Revision,
+    SecretHash, State, Token, WaiterId, WorkerId, apply, due,
+};
+
+use super::receipt;
+
+/// Seconds between two renewals of a lease.
+const RENEW_EVERY: u64 = 10;
+/// Seconds that a cleaning takes.
+const CLEANING: u64 = 3;
+const SECRET: SecretHash = SecretHash([7; 32]);
+
+/// A job, and what became of it. Times are seconds.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Job {
+    pub(crate) at: u64,
+    pub(crate) takes: u64,
+    pub(crate) labels: Labels,
+    pub(crate) selector: Selector,
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) priority: u32,
+    pub(crate) count: u32,
+    pub(crate) waiter: Option<WaiterId>,
+    /// Each time that it got its workers.
+    pub(crate) starts: Vec<u64>,
+    /// Each time that it had to give them up.
+    pub(crate) made_way: Vec<u64>,
+    /// The wait that it was told to expect when it came.
+    pub(crate) told: Option<u64>,
+}
+
+impl Job {
+    /// Of a team, for one worker of any kind.
+    pub(crate) fn of(team: &str, at: u64, takes: u64) -> Self {
+        Self { at, takes, labels: [("team".into(), team.into())].into(), count: 1, ..Self::default() }
+    }
+
+    pub(crate) fn with(mut self, key: &str, value: &str) -> Self {
+        self.labels.insert(key.into(), value.into());
+        self
+    }
+
+    /// For a worker of one of these kinds.
+    pub(crate) fn on(self, kinds: &[&str]) -> Self {
+        Self { selector: among("kind", kinds), ..self }
+    }
+
+    pub(crate) fn team(&self) -> &str {
+        self.labels.get("team").map_or("", |team| team)
+    }
+
+    /// Until it first got a worker.
+    pub(crate) fn waited(&self) -> Option<u64> {
+        Some(self.starts.first()? - self.at)
+    }
+}
+
+/// `key in (values)`.
+pub(crate) fn among(key: &str, values: &[&str]) -> Selector {
+    let condition = Condition::In(values.iter().map(|value| Arc::from(*value)).collect());
+    Selector::new(vec![Requirement { key: key.into(), condition }])
+}
+
+/// The settings of a pool that is shared like this, and in which no job is blamed for anything.
+pub(crate) fn spec(sharing: Sharing) -> PoolSpec {
+    let mut spec = PoolSpec { priority_max: 1_000, ..PoolSpec::default() };
+    spec.placement.sharing = sharing;
+    spec.faults.worker_jobs = 0;
+    spec
+}
+
+pub(crate) fn pool() -> PoolId {
+    PoolId::from("ci")
+}
+
+/// Is called with the state and the events after each entry.
+type Watch = dyn FnMut(&State, &[Event]);
+
+/// The pool `ci`, its jobs and its clock.
+pub(crate) struct Farm {
+    pub(crate) state: State,
+    pub(crate) now: u64,
+    /// The id of a job is its position.
+    pub(crate) jobs: Vec<Job>,
+    pub(crate) watch: Box<Watch>,
+    /// Jobs that come are told what to expect.
+    pub(crate) tells: bool,
+    /// Seconds of workers that were free while somebody waited.
+    pub(crate) free: u64,
+    /// What is to happen, by its second.
+    plan: BTreeSet<(u64, Next)>,
+    kinds: Vec<(String, u64)>,
+    incarnation: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Next {
+    Renew(WorkerId, Token),
+    Return(WorkerId, Token),
+    Report(WorkerId, Token),
+    Acquire(usize),
+}
+
+impl Farm {
+    /// So many clean workers of each kind, named `KIND-NUMBER`. Each kind has an agent and a host of its name.
+    pub(crate) fn new(spec: PoolSpec, kinds: &[(&str, u64)]) -> Self {
+        let mut farm = Self {
+            state: State::new(),
+            now: 0,
+            jobs: Vec::new(),
+            watch: Box::new(|_, _| {}),
+            tells: false,
+            free: 0,
+            plan: BTreeSet::new(),
+            kinds: kinds.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect(),
+            incarnation: 0,
+        };
+        let bootstrap = Bootstrap { cluster: ClusterId::from("farm"), unix_ms: 1, voters: [ReplicaId(1)].into() };
+        farm.ok(Command::Bootstrap(bootstrap));
+        farm.ok(Command::RaiseFeatureLevel { level: FEATURE_LEVEL });
+        farm.ok(Command::CreatePool { pool: pool(), spec: Box::new(spec), actor: "farm".into() });
+        for (kind, _) in kinds {
+            farm.connect(kind, kind);
+        }
+        // Past the grace of the first leader.
+        farm.run_until(10);
+        farm
+    }
+
+    /// The agent of a kind opens a session, and says that its workers are of the kind `label`.
+    pub(crate) fn connect(&mut self, kind: &str, label: &str) {
+        let count = self.kinds.iter().find(|(name, _)| name == kind).expect("there is such a kind").1;
+        let presence = |number| WorkerPresence {
+            worker: WorkerId::new(pool(), format!("{kind}-{number}")),
+            labels: [("kind".into(), label.into()), ("host".into(), kind.into())].into(),
+            annotations: Labels::new(),
+            epoch: None,
+            job: JobPresence::Alive,
+        };
+        self.incarnation += 1;
+        self.ok(Command::OpenSession(Box::new(OpenSession {
+            agent: kind.into(),
+            key: SECRET,
+            incarnation: self.incarnation,
+            machine: kind.into(),
+            boot: "boot".into(),
+            endpoint: "http://farm:1".into(),
+            capabilities: Vec::new(),
+            missing_capabilities: Vec::new(),
+            version: "farm".into(),
+            workers: (0..count).map(presence).collect(),
+        })));
+    }
+
+    /// Adds a job that comes at its time, or at once where that has passed. Returns its number.
+    pub(crate) fn add(&mut self, mut job: Job) -> usize {
+        job.at = job.at.max(self.now + 1);
+        self.plan.insert((job.at, Next::Acquire(self.jobs.len())));
+        self.jobs.push(job);
+        self.jobs.len() - 1
+    }
+
+    pub(crate) fn set(&mut self, spec: PoolSpec) {
+        self.ok(Command::UpdatePool { pool: pool(), spec: Box::new(spec), etag: None, actor: "farm".into() });
+    }
+
+    pub(crate) fn run_until(&mut self, end: u64) {
+        while self.now < end {
+            self.now += 1;
+            let later = self.plan.split_off(&(self.now + 1, Next::Renew(WorkerId::new("", ""), Token(0))));
+            let planned: Vec<_> = std::mem::replace(&mut self.plan, later).into_iter().map(|(_, next)| next).collect();
+            let mut commands = vec![Command::Tick];
+            commands.extend(planned.iter().filter_map(|next| self.command(next)));
+            for part in commands.chunks(FRAME_COMMANDS_MAX) {
+                self.entry(part.to_vec());
+            }
+            let pending = due(&self.state);
+            if !pending.is_empty() {
+                self.entry(pending);
+            }
+            self.tell(&planned);
+            let counts = self.state.pool_counts(&pool()).unwrap_or_default();
+            self.free += if counts.waiting > 0 { counts.by_state[StateKind::Available as usize] } else { 0 };
+        }
+    }
+
+    pub(crate) fn ok(&mut self, command: Command) -> Outcome {
+        self.run(command).expect("the command is accepted")
+    }
+
+    pub(crate) fn run(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        self.entry(vec![command]).remove(0)
+    }
+
+    /// The acquire of a job.
+    pub(crate) fn acquire(&self, number: usize, wait: Millis) -> Command {
+        let Job { labels, selector, name, priority, count, .. } = self.jobs[number].clone();
+        let (job, holder) = (number.to_string().into(), "farm".into());
+        let (pool, job_labels, secret) = (pool(), labels, SECRET);
+        let acquire =
+            AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl: None, wait, priority };
+        match count {
+            1 => Command::AcquireWorker(Box::new(acquire)),
+            _ => Command::AcquireWorkers { acquire: Box::new(acquire), count },
+        }
+    }
+
+    /// The whole queue in the order of its places.
+    pub(crate) fn queue(&self) -> Vec<Wanting> {
+        let count = |job: &str| self.jobs[job.parse::<usize>().expect("jobs are numbered")].count;
+        let mut queue: Vec<_> =
+            self.state.waiters().map(|waiter| (waiter.clone(), count(waiter.job.as_str()))).collect();
+        queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
+        queue
+    }
+
+    /// How these jobs stand, as far as they wait.
+    pub(crate) fn standings(&self, jobs: &[usize]) -> Vec<(usize, Standing)> {
+        let queue = self.queue();
+        let position =
+            |job: &usize| Some((*job, queue.iter().position(|(it, _)| Some(it.id) == self.jobs[*job].waiter)?));
+        let (jobs, positions): (Vec<_>, Vec<_>) = jobs.iter().filter_map(position).unzip();
+        jobs.into_iter().zip(self.state.outlook(&pool()).standings(&queue, positions.into_iter())).collect()
+    }
+
+    fn tell(&mut self, planned: &[Next]) {
+        let came = planned.iter().filter_map(|next| if let Next::Acquire(job) = next { Some(*job) } else { None });
+        let came: Vec<_> = came.filter(|job| self.tells && self.jobs[*job].starts.is_empty()).collect();
+        if !came.is_empty() {
+            for (job, standing) in self.standings(&came) {
+                self.jobs[job].told = standing.expected.map(|wait| wait.0 / 1_000);
+            }
+        }
+    }
+
+    /// None where the lease or run that it is about is over.
+    fn command(&mut self, next: &Next) -> Option<Command> {
+        let (id, token) = match next {
+            Next::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
+            Next::Renew(id, token) | Next::Return(id, token) | Next::Report(id, token) => (id, *token),
+        };
+        let (row, worker) = (self.state.worker(id).filter(|row| row.token == token)?, id.clone());
+        Some(match next {
+            Next::Return(..) => {
+                let (job, outcome) = (row.lease()?.job.clone(), JobOutcome::Success);
+                Command::BeginReturn { worker, job, epoch: token, secret: SECRET, outcome, exit_code: Some(0) }
+            }
+            Next::Report(..) => {
+                let generation = row.cleaning()?.generation;
+                let receipt = receipt::clean(&self.state.settings(&pool(), generation)?.plan, generation).into();
+                Command::CompleteCleaning { worker, run: token, session: row.session?, receipt }
+            }
+            Next::Renew(..) | Next::Acquire(_) => {
+                self.plan.insert((self.now + RENEW_EVERY, next.clone()));
+                Command::RenewLeases { renewals: vec![Renewal { worker, epoch: token, secret: SECRET, ttl: None }] }
+            }
+        })
+    }
+
+    fn entry(&mut self, commands: Vec<Command>) -> Vec<Result<Outcome, Refusal>> {
+        let (stamp, requests) = (self.now * 1_000, commands.into_iter().map(Request::unmarked).collect());
+        let frame = Frame { term: 1, stamp: LogTime(stamp), wall_ms: stamp, gap: false, requests };
+        let revision = Revision(self.state.revision().0 + 1);
+        let applied = apply(&mut self.state, revision, 1, &frame);
+        applied.events.iter().for_each(|event| self.hear(event));
+        (self.watch)(&self.state, &applied.events);
+        if self.state.changes_count() > 10_000 {
+            drop(self.state.take_changes());
+        }
+        applied.results
+    }
+
+    fn hear(&mut self, event: &Event) {
+        let number = |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("jobs are numbered");
+        let moved = match &event.fact {
+            Fact::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
+            Fact::Worker(moved) => moved,
+            _ => return,
+        };
+        let (worker, now) = (moved.worker.clone(), self.now);
+        if let Some(run) = moved.run.filter(|_| moved.to == Some(StateKind::Cleaning)) {
+            self.plan.insert((now + CLEANING, Next::Report(worker.clone(), run)));
+        }
+        let Some((number, epoch)) = moved.job.as_ref().map(number).zip(moved.epoch) else { return };
+        let job = &mut self.jobs[number];
+        let is_running = job.starts.len() > job.made_way.len();
+        if moved.step == Some(Step::Acquire) {
+            job.starts.extend((!is_running).then_some(now));
+            self.plan.insert((now + job.takes.max(1), Next::Return(worker.clone(), epoch)));
+            self.plan.insert((now + 1, Next::Renew(worker, epoch)));
+        } else if moved.step == Some(Step::EndLease) && moved.actor.as_deref() == Some(MAKE_WAY_ACTOR) && is_running {
+            job.made_way.push(now);
+            self.plan.insert((now + 1, Next::Acquire(number)));
+        }
+    }
+
+    /// The median and the longest wait of some jobs. One that has no worker yet has waited until now.
+    pub(crate) fn waits(&self, of: impl Fn(&Job) -> bool) -> (u64, u64) {
+        let waited = |job: &Job| job.waited().unwrap_or(self.now.saturating_sub(job.at));
+        let mut waits: Vec<_> = self.jobs.iter().filter(|job| of(job)).map(waited).collect();
+        waits.sort_unstable();
+        (waits[waits.len() / 2], waits[waits.len() - 1])
+    }
+
+    /// How much of the pool's time between two seconds each team had, in per cent.
+    pub(crate) fn shares(&self, from: u64, until: u64) -> BTreeMap<&str, u64> {
+        let mut had = BTreeMap::<_, u64>::new();
+        for job in &self.jobs {
+            let ends = job.made_way.iter().map(|end| Some(*end)).chain([None]);
+            for (start, end) in job.starts.iter().zip(ends) {
+                let end = end.unwrap_or(start + job.takes).min(until);
+                *had.entry(job.team()).or_default() += end.saturating_sub(from.max(*start)) * u64::from(job.count);
+            }
+        }
+        let all = self.kinds.iter().map(|(_, count)| count).sum::<u64>() * (until - from);
+        had.into_iter().map(|(team, had)| (team, (had * 100 + all / 2) / all)).collect()
+    }
+}

@@ -1,0 +1,265 @@
+//! What `share_by`, `make_way` and limits do to waits, and what they cost: `cargo bench -p remuda-registry --bench sharing`.
+//!
+//! * `-- day`: waits in a simulated day under each setting, means of five seeds. `-- day FILE..` plays other jobs, one in a line:
+//!   second of arrival, seconds of work, team, kinds of workers with commas between, priority.
+//! * `-- cost`: memory of 100,000 waiters, and processor time of a grant among them and a million workers.
+
+#![allow(dead_code, reason = "tests use other parts of the same files")]
+
+mod day;
+mod farm;
+mod receipt;
+mod rng;
+
+use std::time::Duration;
+
+use day::{HOUR, MIN};
+use farm::{Farm, Job, among, spec};
+use remuda_registry::limits::WAITERS_PER_POOL_MAX;
+use remuda_registry::sharing::{Limit, Sharing};
+use rustix::time::{ClockId, clock_gettime};
+
+const TEAMS: [&str; 6] = ["web", "mobile", "data", "deploy", "solo", "bots"];
+
+fn main() {
+    // Cargo adds words of its own.
+    let words: Vec<_> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    if words.first().is_none_or(|word| word == "day") {
+        let files: Vec<_> = words.iter().skip(1).map(|file| read(file)).collect();
+        days(&if files.is_empty() { (1..=5).map(day::jobs).collect() } else { files });
+    }
+    if words.first().is_none_or(|word| word == "cost") {
+        memory_of_lines();
+        cost();
+    }
+}
+
+fn read(file: &str) -> Vec<Job> {
+    let job = |line: &str| {
+        let [at, takes, team, kinds, priority] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+        let job = Job::of(team, at.parse().ok()?, takes.parse().ok()?).on(&kinds.split(',').collect::<Vec<_>>());
+        Some(Job { priority: priority.parse().ok()?, ..job })
+    };
+    let text = std::fs::read_to_string(file).expect("the file can be read");
+    text.lines().map(|line| job(line).unwrap_or_else(|| panic!("{file}: no job: {line}"))).collect()
+}
+
+fn by_team() -> Sharing {
+    Sharing { share_by: Some("team".into()), ..Sharing::default() }
+}
+
+fn days(days: &[Vec<Job>]) {
+    let nightly = among("team", &["nightly"]);
+    let cap = vec![Limit { jobs: nightly.clone(), each: None, workers: 20 }];
+    println!("Median / longest wait in minutes of the jobs that came from 8:00 to 19:00.\n");
+    println!("| settings | {} | had: web, bots | free | again | night | told well: bots, others |", TEAMS.join(" | "));
+    for (name, sharing) in [
+        ("none", Sharing::default()),
+        ("at most 20 nightlies", Sharing { limits: cap, ..Sharing::default() }),
+        ("`share_by`", by_team()),
+        ("`share_by`, `make_way`", Sharing { make_way: Some(nightly), ..by_team() }),
+    ] {
+        let farms: Vec<_> = days.iter().map(|jobs| played(&sharing, jobs)).collect();
+        let mean = |of: &dyn Fn(&Farm) -> u64| farms.iter().map(of).sum::<u64>() as f64 / farms.len() as f64;
+        let minutes = |seconds: f64| format!("{:.*}", usize::from(seconds < 595.0), seconds / 60.0);
+        let waits = TEAMS.map(|team| {
+            let (median, longest) = (mean(&|it| day::waits(it, team).0), mean(&|it| day::waits(it, team).1));
+            format!("{} / {}", minutes(median), minutes(longest))
+        });
+        let had = |team| mean(&|it| it.shares(10 * HOUR + 15 * MIN, 11 * HOUR + 15 * MIN)[team]);
+        let lost = |job: &Job| job.made_way.iter().zip(&job.starts).map(|(end, start)| end - start).sum::<u64>();
+        let done = |job: &Job| job.starts.get(job.made_way.len()).map_or(24 * HOUR, |start| start + job.takes);
+        let night = mean(&|it| it.jobs.iter().filter(|job| job.team() == "nightly").map(done).max().unwrap_or(0));
+        let [free, again, night] =
+            [mean(&|it| it.free), mean(&|it| it.jobs.iter().map(lost).sum()), night].map(|s| s / 3600.0);
+        let told = [true, false].map(|flood| {
+            let counts =
+                |it: &Farm| day::told_well(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood);
+            100.0 * mean(&|it| counts(it).1 as u64) / mean(&|it| counts(it).0 as u64)
+        });
+        let (waits, had) = (waits.join(" | "), format!("{:.0}, {:.0} %", had("web"), had("bots")));
+        println!(
+            "| {name} | {waits} | {had} | {free:.0} h | {again:.0} h | {night:.1} h | {:.0}, {:.0} % |",
+            told[0], told[1]
+        );
+    }
+}
+
+fn played(sharing: &Sharing, jobs: &[Job]) -> Farm {
+    let mut farm = Farm::new(spec(sharing.clone()), &day::WORKERS);
+    farm.tells = true;
+    jobs.iter().for_each(|job| _ = farm.add(job.clone()));
+    farm.run_until(24 * HOUR);
+    farm
+}
+
+/// What `share_by` adds to a state in which as many wait as may.
+fn memory_of_lines() {
+    // Copies stay, and of three the last counts: so none takes memory that was freed before.
+    let mut copies = Vec::new();
+    let mut size = |farm: &Farm| {
+        copies.extend([farm.state.clone(), farm.state.clone()]);
+        let before = memory();
+        copies.push(farm.state.clone());
+        memory() - before
+    };
+    for teams in [1_000, WAITERS_PER_POOL_MAX] {
+        let mut farm = Farm::new(spec(Sharing::default()), &[("std", 1)]);
+        for number in 0..=WAITERS_PER_POOL_MAX {
+            farm.add(Job::of(&format!("team-{}", number % teams), 0, if number == 0 { 5 } else { HOUR }));
+        }
+        farm.run_until(12);
+        drop(farm.state.take_changes());
+        let without = size(&farm);
+        farm.set(spec(Sharing { make_way: Some(among("team", &["nightly"])), ..by_team() }));
+        // The first grant sorts the lines.
+        farm.run_until(30);
+        drop(farm.state.take_changes());
+        println!("100,000 waiters of {teams} teams: {} MB more in a shared pool", (size(&farm) - without) / 1_000);
+    }
+}
+
+/// A full pool of 1,000 hosts with 1,000 workers each, under one setting after the other.
+fn cost() {
+    let hosts: Vec<_> = (0..1_000).map(|host| format!("h{host}")).collect();
+    let kinds: Vec<_> = hosts.iter().map(|host| (host.as_str(), 1_000)).collect();
+    let long = |sharing| {
+        let mut spec = spec(sharing);
+        spec.lease.ttl = remuda_registry::Millis::hours(24);
+        spec
+    };
+    let mut pool = cost::Pool::full(Farm::new(long(Sharing::default()), &kinds));
+    let each = Limit { jobs: Default::default(), each: Some("team".into()), workers: 100_000 };
+    let full = Limit { jobs: among("db", &["yes"]), each: None, workers: 5 };
+    println!("\n| settings | changing to them | acquire, return and receipt | receipt with its grant |");
+    for (name, sharing) in [
+        ("none", Sharing::default()),
+        ("`share_by`", by_team()),
+        ("and a limit for each team", Sharing { limits: vec![each], ..by_team() }),
+        (
+            "`share_by`, and a full limit that holds back a job of each team",
+            Sharing { limits: vec![full], ..by_team() },
+        ),
+        ("none", Sharing::default()),
+    ] {
+        let began = processor_time();
+        pool.farm.set(long(sharing));
+        let change = processor_time() - began;
+        let (cycle, grant) = pool.measure();
+        println!("| {name} | {change:.2?} | {cycle} | {grant} |");
+    }
+    println!("a receipt for whose worker nobody waits: {}", pool.receipts_alone());
+}
+
+mod cost {
+    use remuda_registry::lease::JobOutcome;
+    use remuda_registry::limits::{WAIT_MAX, WAITERS_PER_POOL_MAX};
+    use remuda_registry::{Command, Frame, Outcome, Request, Revision, SecretHash, WorkerId, apply};
+
+    use super::rng::Rng;
+    use super::{Farm, Job, processor_time, receipt};
+
+    const TEAMS: u64 = 1_000;
+    /// The middle one of so many parts counts.
+    const PARTS: usize = 21;
+    const CYCLES: u32 = 500;
+
+    pub(super) struct Pool {
+        pub(super) farm: Farm,
+        workers: Vec<WorkerId>,
+        rng: Rng,
+    }
+
+    impl Pool {
+        /// Every worker has a job, and as many wait as may. The first job of each team that waits uses the database.
+        pub(super) fn full(farm: Farm) -> Self {
+            let workers: Vec<_> = farm.state.workers().map(|worker| worker.id.clone()).collect();
+            let mut pool = Self { farm, workers, rng: Rng::new(1) };
+            for team in 0..TEAMS {
+                pool.farm.jobs.push(Job::of(&format!("team-{team}"), 0, 0));
+            }
+            pool.farm.jobs.extend(pool.farm.jobs.clone().into_iter().map(|job| job.with("db", "yes")));
+            // By their names, since an acquire of any worker looks at every host.
+            for (number, worker) in pool.workers.clone().into_iter().enumerate() {
+                let job = pool.rng.index(TEAMS as usize);
+                pool.acquire(if number < 5 { TEAMS as usize + job } else { job }, Some(worker));
+            }
+            for number in 0..WAITERS_PER_POOL_MAX - 1 {
+                let job = if number < TEAMS { TEAMS + number } else { pool.rng.below(TEAMS) };
+                pool.acquire(job as usize, None);
+            }
+            pool
+        }
+
+        fn acquire(&mut self, job: usize, worker: Option<WorkerId>) {
+            self.farm.jobs[job].name = worker.map(|worker| worker.name);
+            self.apply(self.farm.acquire(job, WAIT_MAX));
+        }
+
+        fn apply(&mut self, command: Command) -> (Outcome, std::time::Duration) {
+            let state = &mut self.farm.state;
+            if state.changes_count() > 100_000 {
+                drop(state.take_changes());
+            }
+            let (stamp, requests) = (state.log_time(), vec![Request::unmarked(command)]);
+            let (frame, revision) =
+                (Frame { term: 1, stamp, wall_ms: stamp.0, gap: false, requests }, state.revision());
+            let began = processor_time();
+            let mut applied = apply(state, Revision(revision.0 + 1), 1, &frame);
+            let took = processor_time() - began;
+            (applied.results.remove(0).expect("the command is accepted"), took)
+        }
+
+        /// Microseconds of a whole cycle, and of the entry that takes the receipt and grants the worker: median, least and most.
+        pub(super) fn measure(&mut self) -> (String, String) {
+            let parts: Vec<_> = (0..PARTS).map(|_| (0..CYCLES).map(|_| self.cycle()).fold((0.0, 0.0), add)).collect();
+            let spread = |mut parts: Vec<f64>| {
+                parts.sort_by(f64::total_cmp);
+                let [median, least, most] = [PARTS / 2, 0, PARTS - 1].map(|at| parts[at] * 1e6 / f64::from(CYCLES));
+                format!("{median:.1} µs ({least:.1} to {most:.1})")
+            };
+            (spread(parts.iter().map(|part| part.0).collect()), spread(parts.iter().map(|part| part.1).collect()))
+        }
+
+        /// The same of a receipt alone, once all waiters have gone.
+        pub(super) fn receipts_alone(&mut self) -> String {
+            for waiter in self.farm.state.waiters().map(|waiter| waiter.id).collect::<Vec<_>>() {
+                self.apply(Command::DropWaiter { waiter });
+            }
+            self.measure().1
+        }
+
+        fn cycle(&mut self) -> (f64, f64) {
+            // Not one of those that fill the limit.
+            let worker = self.workers[5 + self.rng.index(self.workers.len() - 5)].clone();
+            let row = self.farm.state.worker(&worker).expect("it was listed");
+            let (lease, session) = (row.lease().expect("all are busy"), row.session.expect("all are served"));
+            let (job, epoch, secret, outcome) =
+                (lease.job.clone(), lease.epoch, SecretHash([7; 32]), JobOutcome::Success);
+            let command = Command::BeginReturn { worker: worker.clone(), job, epoch, secret, outcome, exit_code: None };
+            let (Outcome::ReturnBegun { return_id: run, .. }, returned) = self.apply(command) else { unreachable!() };
+            let pool = self.farm.state.pool(&worker.pool).expect("every worker has a pool");
+            let receipt = receipt::clean(&pool.spec.plan, pool.generation).into();
+            let (_, granted) = self.apply(Command::CompleteCleaning { worker, run, session, receipt });
+            let job = self.rng.index(TEAMS as usize);
+            self.farm.jobs[job].name = None;
+            let (_, queued) = self.apply(self.farm.acquire(job, WAIT_MAX));
+            ((returned + granted + queued).as_secs_f64(), granted.as_secs_f64())
+        }
+    }
+
+    fn add(sum: (f64, f64), more: (f64, f64)) -> (f64, f64) {
+        (sum.0 + more.0, sum.1 + more.1)
+    }
+}
+
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
+}
+
+/// In kB.
+fn memory() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("this is Linux");
+    line.trim().trim_end_matches(" kB").parse().expect("it is a number")
+}

@@ -1,0 +1,356 @@
+//! Shared pools: stories of `share_by`, `make_way` and limits, and a busy pool under random faults.
+//!
+//! Stories that name a report are what users of that system have met.
+
+mod random;
+
+use remuda_registry::command::Operation;
+use remuda_registry::job::LiveJob;
+use remuda_registry::needs::NeedKind;
+use remuda_registry::selector::Selector;
+use remuda_registry::sharing::{Limit, Sharing};
+use remuda_registry::{Command, Millis, Refusal, WorkerId};
+
+use crate::bench::day::{self, HOUR, MIN};
+use crate::bench::farm::{Farm, Job, among, pool, spec};
+
+fn by_team() -> Sharing {
+    Sharing { share_by: Some("team".into()), ..Sharing::default() }
+}
+
+fn nightlies_make_way() -> Sharing {
+    Sharing { make_way: Some(among("team", &["nightly"])), ..Sharing::default() }
+}
+
+/// For each value of the label `group`.
+fn limited(workers: u32) -> Sharing {
+    Sharing {
+        limits: vec![Limit { jobs: Selector::default(), each: Some("group".into()), workers }],
+        ..Sharing::default()
+    }
+}
+
+/// On which every invariant is judged after each entry that did something.
+fn farm(sharing: Sharing, kinds: &[(&str, u64)]) -> Farm {
+    let mut farm = Farm::new(spec(sharing), kinds);
+    farm.watch = Box::new(|state, events| assert_eq!(if events.is_empty() { Ok(()) } else { state.check() }, Ok(())));
+    farm
+}
+
+fn add(farm: &mut Farm, count: usize, job: &Job) -> Vec<usize> {
+    (0..count).map(|_| farm.add(job.clone())).collect()
+}
+
+fn started(farm: &Farm, jobs: &[usize]) -> usize {
+    jobs.iter().filter(|job| !farm.jobs[**job].starts.is_empty()).count()
+}
+
+fn stopped(farm: &Farm) -> Vec<usize> {
+    (0..farm.jobs.len()).flat_map(|job| farm.jobs[job].made_way.iter().map(move |_| job)).collect()
+}
+
+fn operate(farm: &mut Farm, worker: &str, operation: Operation) {
+    let (worker, actor, reason) = (WorkerId::new(pool(), worker), "operator".into(), "because".into());
+    farm.ok(Command::Operate { worker, operation, actor, reason, etag: None });
+}
+
+fn lose_host(farm: &mut Farm, kind: &str) {
+    let session = farm.state.agent(&kind.into()).and_then(|agent| agent.session).expect("it is there");
+    farm.ok(Command::EndSession { session });
+}
+
+#[test]
+fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_is_foretold() {
+    let mut farm = Farm::new(spec(Sharing { share_by: Some("team".into()), ..nightlies_make_way() }), &day::WORKERS);
+    day::jobs(1).into_iter().filter(|job| job.at < 12 * HOUR).for_each(|job| _ = farm.add(job));
+    farm.run_until(8 * HOUR);
+    farm.tells = true;
+    farm.run_until(10 * HOUR);
+    // The flood is not told: that takes long, and others come later and go first.
+    farm.tells = false;
+    farm.run_until(10 * HOUR + MIN);
+    farm.tells = true;
+    farm.run_until(13 * HOUR);
+    let ((web, _), (_, solo)) = (day::waits(&farm, "web"), day::waits(&farm, "solo"));
+    assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
+    let (all, well) = day::told_well(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
+    assert!(all > 300 && well * 10 >= all * 9, "{well} of {all} were told between half and twice their wait");
+}
+
+#[test]
+fn a_team_with_fewer_goes_first_until_both_have_as_many_and_is_told_so() {
+    let mut farm = farm(by_team(), &[("std", 10)]);
+    (0..30).for_each(|number| _ = farm.add(Job::of("web", 0, if number < 10 { 100 + 10 * number } else { HOUR })));
+    let mobile = add(&mut farm, 8, &Job::of("mobile", 20, HOUR));
+    farm.run_until(30);
+    let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().expect("both wait");
+    let told = |standing: &remuda_registry::queue::Standing| {
+        let team = standing.team.as_ref().expect("the pool has teams");
+        (standing.ahead, team.own.has, team.others.iter().map(|rival| (rival.has, rival.jobs)).collect::<Vec<_>>())
+    };
+    assert_eq!([told(&web), told(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
+    farm.run_until(300);
+    assert_eq!(started(&farm, &mobile), 5);
+    assert!(mobile[..4].iter().all(|job| farm.jobs[*job].starts[0] < farm.jobs[10].starts[0]));
+}
+
+#[test]
+fn one_team_is_served_as_without_share_by() {
+    let starts = |sharing| {
+        let (mut farm, mut rng) = (farm(sharing, &[("std", 3)]), crate::bench::rng::Rng::new(1));
+        for _ in 0..60 {
+            let priority = u32::try_from(rng.below(4)).expect("a small number");
+            farm.add(Job { priority, ..Job::of("web", rng.below(200), 10 + rng.below(30)) });
+        }
+        farm.run_until(900);
+        farm.jobs.iter().map(|job| job.starts[0]).collect::<Vec<_>>()
+    };
+    assert_eq!(starts(by_team()), starts(Sharing::default()));
+}
+
+#[test]
+fn teams_share_the_time_of_one_board_not_the_number_of_jobs() {
+    let mut farm = farm(by_team(), &[("board", 1)]);
+    add(&mut farm, 10, &Job::of("soak", 0, 450));
+    add(&mut farm, 50, &Job::of("kernel", 20, 50));
+    farm.run_until(HOUR);
+    let shares = farm.shares(10, HOUR);
+    assert!((42..=58).contains(&shares["soak"]) && (42..=58).contains(&shares["kernel"]), "{shares:?}");
+}
+
+#[test]
+fn a_team_gains_nothing_by_asking_for_each_worker_by_its_label() {
+    let kinds = [("p0", 1), ("p1", 1), ("p2", 1), ("p3", 1)];
+    let mut farm = farm(by_team(), &kinds);
+    (0..60).for_each(|number| _ = farm.add(Job::of("pinned", 0, 40 + number % 7).on(&[kinds[number as usize % 4].0])));
+    (0..60).for_each(|number| _ = farm.add(Job::of("any", 0, 40 + number % 5)));
+    farm.run_until(900);
+    let shares = farm.shares(60, 900);
+    assert!(shares["pinned"].abs_diff(shares["any"]) <= 5, "{shares:?}");
+}
+
+#[test]
+fn a_job_for_a_rare_worker_does_not_starve_behind_its_own_team() {
+    let mut farm = farm(by_team(), &[("std", 2), ("gpu", 1)]);
+    (0..60).for_each(|number| _ = farm.add(Job::of("web", 0, 60 + number)));
+    let rare = farm.add(Job::of("web", 20, 10).on(&["gpu"]));
+    farm.run_until(300);
+    assert_eq!(started(&farm, &[rare]), 1);
+}
+
+/// digitaldrywood/detent#2165.
+#[test]
+fn a_team_that_always_has_urgent_jobs_starves_no_other() {
+    let mut farm = farm(by_team(), &[("std", 1)]);
+    (0..40).for_each(|number| _ = farm.add(Job { priority: 1_000, ..Job::of("merge", number * 20, 30) }));
+    let other = farm.add(Job::of("todo", 100, 30));
+    farm.run_until(200);
+    assert_eq!(started(&farm, &[other]), 1);
+}
+
+#[test]
+fn who_has_stood_for_longer_than_a_lease_can_last_goes_first() {
+    let mut spec = spec(by_team());
+    spec.lease.max = Millis::secs(100);
+    let mut farm = farm(by_team(), &[("std", 2)]);
+    farm.add(Job::of("big", 0, HOUR));
+    farm.run_until(11);
+    farm.set(spec);
+    // Each of these has no worker, and comes before the one before it has ended.
+    (0..40).for_each(|number| _ = farm.add(Job::of(&format!("new-{number}"), 12 + 20 * number, 20)));
+    let late = farm.add(Job::of("big", 20, 20));
+    farm.run_until(200);
+    assert!(farm.jobs[late].waited().is_some_and(|waited| (100..130).contains(&waited)), "{:?}", farm.jobs[late]);
+}
+
+/// hail-is/hail#9464.
+#[test]
+fn a_job_that_wants_more_than_its_share_gets_it() {
+    let mut farm = farm(by_team(), &[("std", 6)]);
+    (0..90).for_each(|number| _ = farm.add(Job::of(["a", "b", "c"][number as usize % 3], 0, 40 + number % 9)));
+    let wide = farm.add(Job { count: 5, ..Job::of("wide", 30, 20) });
+    farm.run_until(100);
+    assert_eq!(started(&farm, &[wide]), 1);
+}
+
+#[test]
+fn share_by_counts_the_leases_and_waiters_that_are_there() {
+    let mut farm = farm(Sharing::default(), &[("std", 3)]);
+    (0..9).for_each(|number| _ = farm.add(Job::of("web", 0, 100 + 100 * number)));
+    let solo = farm.add(Job::of("solo", 20, 10));
+    farm.run_until(50);
+    farm.set(spec(by_team()));
+    farm.run_until(120);
+    assert_eq!((started(&farm, &[solo]), started(&farm, &[3])), (1, 0));
+}
+
+/// timgit/pg-boss#756, agenda/agenda#304.
+#[test]
+fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
+    let mut farm = farm(limited(2), &[("std", 3)]);
+    let held = add(&mut farm, 6, &Job::of("web", 0, HOUR).with("group", "a"));
+    let others = add(&mut farm, 2, &Job::of("web", 20, 10).with("group", "b"));
+    farm.run_until(40);
+    assert_eq!((started(&farm, &held), started(&farm, &others)), (2, 2));
+    let [(_, standing)] = farm.standings(&held[2..3]).try_into().expect("it waits");
+    let limit = standing.held_back_by.expect("it is held back");
+    assert_eq!((limit.to_string(), standing.expected), ("at most 2 workers for group=a".to_owned(), None));
+    assert!(farm.state.needs_of(&pool()).iter().all(|need| need.kind != NeedKind::PoolTooSmall));
+    let refused = farm.run(farm.acquire(held[5], Millis(0)));
+    assert!(matches!(refused, Err(Refusal::LimitReached { .. })), "{refused:?}");
+}
+
+/// PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546, kestra-io/kestra#16579.
+#[test]
+fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
+    let mut farm = farm(limited(1), &[("a", 1), ("b", 3)]);
+    let first = farm.add(Job::of("web", 0, HOUR).on(&["a"]));
+    let next = add(&mut farm, 4, &Job::of("web", 12, HOUR).on(&["b"]));
+    farm.run_until(20);
+    let stop = |farm: &Farm| {
+        let worker = farm.state.workers().find(|worker| worker.lease().is_some()).expect("one runs");
+        let job = LiveJob::Running(worker.id.clone(), worker.token);
+        Command::StopJob { job, actor: "bob".into(), reason: "".into() }
+    };
+    lose_host(&mut farm, "a");
+    assert_eq!((started(&farm, &[first]), started(&farm, &next)), (1, 0), "its job may still run");
+    operate(&mut farm, "a-0", Operation::Drain { within: Millis(0), then: remuda_registry::worker::Then::Ready });
+    farm.run_until(21);
+    assert_eq!(started(&farm, &next), 1);
+    let twice = stop(&farm);
+    farm.ok(twice.clone());
+    assert_eq!(started(&farm, &next), 2);
+    farm.run(twice).expect_err("it has ended");
+    farm.run_until(40);
+    assert_eq!(started(&farm, &next), 2);
+    farm.set(spec(Sharing::default()));
+    assert_eq!(started(&farm, &next), 4, "without the limit all begin");
+}
+
+#[test]
+fn a_lowered_limit_stops_nobody_and_room_is_kept_for_who_wants_several() {
+    let mut farm = farm(limited(4), &[("std", 8)]);
+    (0..4).for_each(|number| _ = farm.add(Job::of("web", 0, 50 + 20 * number)));
+    let wide = farm.add(Job { count: 3, ..Job::of("web", 15, 50) });
+    let later = add(&mut farm, 5, &Job::of("web", 16, 50));
+    farm.run_until(20);
+    farm.set(spec(limited(3)));
+    farm.run_until(130);
+    assert_eq!((farm.jobs[wide].starts.clone(), started(&farm, &later)), (vec![121], 0));
+    let too_many = farm.add(Job { count: 4, ..Job::of("web", HOUR, 50) });
+    let refused = farm.run(farm.acquire(too_many, Millis::mins(1))).expect_err("it could never begin");
+    assert!(refused.to_string().contains("at most 3 workers for jobs without group"), "{refused}");
+}
+
+#[test]
+fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
+    let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
+    (0..2).for_each(|number| _ = farm.add(Job::of("nightly", 11 + number, HOUR)));
+    farm.add(Job::of("web", 15, HOUR));
+    farm.add(Job::of("nightly", 16, HOUR));
+    let urgent = farm.add(Job::of("deploy", 100, 50));
+    farm.run_until(101);
+    let [(_, standing)] = farm.standings(&[urgent]).try_into().expect("it waits");
+    assert!(standing.gets_way && standing.ahead == 0 && standing.expected == Some(Millis::secs(59)), "{standing:?}");
+    farm.run_until(300);
+    assert_eq!(stopped(&farm), [1]);
+    assert!(farm.jobs[urgent].waited().is_some_and(|waited| (50..=64).contains(&waited)), "{:?}", farm.jobs[urgent]);
+    assert_eq!(farm.state.usage(&pool()).map(|(_, usage)| usage.made_way).sum::<u64>(), 1);
+}
+
+/// kubernetes-sigs/kueue#13662.
+#[test]
+fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
+    let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
+    (0..3).for_each(|number| _ = farm.add(Job::of("nightly", 11 + 3 * number, HOUR)));
+    let wide = farm.add(Job { count: 2, ..Job::of("web", 50, HOUR) });
+    farm.run_until(600);
+    assert_eq!((stopped(&farm), started(&farm, &[wide])), (vec![1, 2], 1));
+}
+
+/// kubernetes-sigs/kueue#13797.
+#[test]
+fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
+    let mut farm = farm(nightlies_make_way(), &[("a", 1), ("b", 1)]);
+    farm.add(Job::of("nightly", 11, HOUR).on(&["a"]));
+    farm.add(Job::of("nightly", 12, HOUR).on(&["b"]));
+    let urgent = farm.add(Job::of("web", 20, HOUR));
+    farm.run_until(55);
+    lose_host(&mut farm, "b");
+    farm.run_until(95);
+    assert_eq!(started(&farm, &[urgent]), 1);
+}
+
+/// kubernetes-sigs/kueue#1866.
+#[test]
+fn an_earlier_job_for_which_nobody_can_make_way_keeps_no_later_one_from_asking() {
+    let mut farm = farm(nightlies_make_way(), &[("std", 1), ("gpu", 1)]);
+    farm.add(Job::of("data", 0, HOUR).on(&["gpu"]));
+    farm.add(Job::of("nightly", 0, HOUR).on(&["std"]));
+    farm.add(Job::of("data", 15, HOUR).on(&["gpu"]));
+    farm.add(Job { count: 3, ..Job::of("data", 15, HOUR) });
+    farm.run_until(100);
+    assert_eq!(stopped(&farm), [], "it would help neither");
+    let later = farm.add(Job::of("web", 100, HOUR));
+    farm.run_until(170);
+    assert_eq!(started(&farm, &[later]), 1);
+}
+
+#[test]
+fn no_more_jobs_are_stopped_than_a_limit_has_room_for() {
+    let limits = vec![Limit { jobs: among("team", &["web"]), each: None, workers: 2 }];
+    let mut farm = farm(Sharing { limits, ..nightlies_make_way() }, &[("std", 8)]);
+    add(&mut farm, 8, &Job::of("nightly", 0, HOUR));
+    let web = add(&mut farm, 6, &Job::of("web", 20, HOUR));
+    farm.run_until(300);
+    assert_eq!((stopped(&farm).len(), started(&farm, &web)), (2, 2));
+}
+
+#[test]
+fn a_job_with_several_workers_makes_way_as_a_whole_and_for_as_many() {
+    let mut farm = farm(nightlies_make_way(), &[("std", 6)]);
+    (0..2).for_each(|number| _ = farm.add(Job { count: 3, ..Job::of("nightly", 11 + number, HOUR) }));
+    let web = add(&mut farm, 3, &Job::of("web", 20, HOUR));
+    farm.run_until(300);
+    assert_eq!((stopped(&farm), started(&farm, &web)), (vec![1], 3));
+}
+
+#[test]
+fn an_uncordon_takes_back_only_what_an_operator_ordered() {
+    let mut farm = farm(nightlies_make_way(), &[("std", 1)]);
+    farm.add(Job::of("nightly", 0, HOUR));
+    let urgent = farm.add(Job::of("web", 20, HOUR));
+    farm.run_until(55);
+    operate(&mut farm, "std-0", Operation::Uncordon);
+    farm.run_until(85);
+    assert_eq!(started(&farm, &[urgent]), 1);
+}
+
+#[test]
+fn stats_say_how_many_workers_are_missing_and_which_hosts_could_go() {
+    let mut farm = farm(by_team(), &[("std", 2), ("arm", 1), ("gpu", 2), ("old", 1)]);
+    add(&mut farm, 3, &Job::of("web", 0, 10 * MIN).on(&["std", "gpu"]));
+    farm.run_until(11 * MIN);
+    add(&mut farm, 12, &Job::of("web", 0, 10 * MIN).on(&["std"]));
+    add(&mut farm, 6, &Job::of("web", 0, 10 * MIN).on(&["arm"]));
+    farm.run_until(12 * MIN);
+    let (outlook, queue) = (farm.state.outlook(&pool()), farm.queue());
+    let short: Vec<_> = outlook.short(&queue).iter().map(|(selector, workers)| (selector.typed(), *workers)).collect();
+    assert_eq!(short, [("kind=arm".to_owned(), 3), ("kind=std".to_owned(), 6)]);
+    let idle: Vec<_> = farm.state.idle_hosts(&pool()).iter().map(|it| (it.host.to_string(), it.workers)).collect();
+    assert_eq!(idle, [("old".to_owned(), 1), ("gpu".to_owned(), 2)]);
+    let mut teams = farm.state.teams_of(&pool());
+    outlook.count_waiting(&queue, &mut teams);
+    let web = &teams["web"];
+    assert_eq!((web.has, web.waiting, web.had.leases, web.had.worker_time), (3, 15, 3, Millis::mins(30)));
+}
+
+#[test]
+fn teams_beyond_the_bound_are_added_up() {
+    let mut farm = Farm::new(spec(by_team()), &[("std", 100)]);
+    let teams = remuda_registry::limits::TEAMS_PER_POOL_MAX as u64 + 50;
+    (0..teams).for_each(|number| _ = farm.add(Job::of(&format!("team-{number}"), 0, 1)));
+    farm.run_until(200);
+    assert_eq!(farm.state.check(), Ok(()));
+    assert_eq!(farm.state.usage(&pool()).map(|(_, usage)| usage.leases).sum::<u64>(), teams);
+}

@@ -1,0 +1,156 @@
+//! Shared pools: their settings, the figures of `pool stats`, and the sentences that say why a job waits or got its worker.
+//!
+//! The sentences are made here so that the command line and the console say the same.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use remuda_registry::capacity::{IdleHost, TeamFigures};
+use remuda_registry::queue::{Rival, Standing};
+use remuda_registry::selector::Selector;
+use remuda_registry::sharing::{Grounds, Limit, Sharing, Team};
+use remuda_registry::warm::WARM;
+use remuda_registry::{Event, Fact, LogTime, Millis, Token, event::WaiterEnd};
+
+use super::{Violations, duration};
+use crate::{selector, v1};
+
+/// Teams and hosts in one answer.
+const LISTED_MAX: usize = 1_000;
+
+pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
+    let limit = |(at, limit): (usize, &v1::Limit)| Limit {
+        jobs: found.take(format_args!("limits[{at}].jobs"), selector::parse(&limit.jobs)).unwrap_or_default(),
+        each: label_in(found, &format!("limits[{at}].each"), &limit.each),
+        workers: limit.workers,
+    };
+    // One more than there may be, for the registry to refuse.
+    let limits =
+        spec.limits.iter().take(remuda_registry::limits::LIMITS_PER_POOL_MAX + 1).enumerate().map(limit).collect();
+    let make_way = found.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
+    Sharing { share_by: label_in(found, "share_by", &spec.share_by), make_way, limits }
+}
+
+fn label_in(found: &mut Violations, field: &str, key: &str) -> Option<Arc<str>> {
+    found.require(key.is_empty() || selector::is_key(key), field, "must be the name of one job label, such as `team`");
+    selector::is_key(key).then(|| key.into())
+}
+
+pub(super) fn limit_out(limit: &Limit) -> v1::Limit {
+    let each = limit.each.as_deref().unwrap_or_default().to_owned();
+    v1::Limit { jobs: limit.jobs.typed(), each, workers: limit.workers }
+}
+
+/// The limits of a pool that apply to a job: each as the selector of the jobs that count with it, its workers, and in words.
+pub fn limits_of<'a>(
+    spec: &v1::PoolSpec,
+    job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> Vec<(String, u32, String)> {
+    let labels = job_labels.into_iter().map(|(key, value)| (key.as_str().into(), value.as_str().into())).collect();
+    let limits = settings_in(&mut Violations::default(), spec).limits_of(&labels);
+    limits.iter().map(|it| (it.jobs().typed(), it.limit.workers, it.to_string())).collect()
+}
+
+pub(super) fn few(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// The teams of a pool, those with the most workers first.
+pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> {
+    let mut teams: Vec<_> = teams.into_iter().collect();
+    teams.sort_by_key(|(_, team)| std::cmp::Reverse((team.has, team.waiting, team.had.worker_time)));
+    let message = |(name, team): (Team, TeamFigures)| v1::TeamStats {
+        team: name.to_string(),
+        workers: few(team.has),
+        workers_making_way: few(team.yielding),
+        waiting: few(team.waiting),
+        longest_wait: team.waits_since.map(|since| duration(now.since(since))),
+        leases: team.had.leases,
+        worker_time: Some(duration(team.had.worker_time)),
+        made_way: team.had.made_way,
+    };
+    teams.into_iter().take(LISTED_MAX).map(message).collect()
+}
+
+/// Workers that are missing.
+pub fn shortage_out((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
+    v1::Shortage { selector: selector.typed(), workers: few(workers) }
+}
+
+/// Hosts that could go.
+pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
+    let message = |IdleHost { since, host, workers }| v1::IdleHost {
+        host: host.to_string(),
+        workers: few(workers),
+        idle_for: Some(duration(now.since(since))),
+    };
+    hosts.into_iter().take(LISTED_MAX).map(message).collect()
+}
+
+/// What the pool's settings mean for a job that waits.
+pub(super) fn why_it_waits(standing: &Standing) -> String {
+    if let Some(limit) = &standing.held_back_by {
+        return format!("held back by a limit: {limit}");
+    }
+    if standing.makes_way {
+        return "it makes way, so it gets only a worker that no other job wants".to_owned();
+    }
+    let way = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
+    let turn = standing.team.as_ref().map(|team| {
+        let own = format!("{} {}", named(&team.own.team), has(&team.own.team, team.own.has));
+        let other =
+            |rival: &Rival| format!("{} of {} ({})", rival.jobs, named(&rival.team), has(&rival.team, rival.has));
+        let mut first: Vec<_> = team.others.iter().map(other).collect();
+        let unnamed = standing.ahead - team.own.jobs - team.others.iter().map(|rival| rival.jobs).sum::<u64>();
+        first.extend((unnamed > 0).then(|| format!("{unnamed} of other teams")));
+        first.extend((team.own.jobs > 0).then(|| format!("{} of its own that came earlier", team.own.jobs)));
+        if first.is_empty() { format!("{own} and is next") } else { format!("{own}; first go {}", first.join(", ")) }
+    });
+    turn.into_iter().chain(way).collect::<Vec<_>>().join("; ")
+}
+
+fn named(team: &str) -> String {
+    if team.is_empty() { "jobs without a team".to_owned() } else { format!("team {team}") }
+}
+
+fn has(team: &str, workers: u64) -> String {
+    let verb = if team.is_empty() { "have" } else { "has" };
+    if workers == 0 { format!("{verb} none") } else { format!("{verb} {workers}") }
+}
+
+/// Why it was a waiter's turn.
+fn why_its_turn(grounds: &Grounds) -> String {
+    let turn = match &grounds.team {
+        _ if grounds.makes_way => "no job that does not make way wanted the worker".to_owned(),
+        Some(team) if grounds.late => format!("{} had got no worker for longer than lease.max", named(team)),
+        Some(team) => format!("{} had {}, and no team that waited had fewer", named(team), grounds.has),
+        None => FIRST.to_owned(),
+    };
+    let limit = grounds.filled.iter().map(|limit| format!("it took the last room in a limit: {limit}"));
+    [turn].into_iter().chain(limit).collect::<Vec<_>>().join("; ")
+}
+
+const FIRST: &str = "it was first in line";
+
+/// How long the job with this lease waited, and why it got the worker, from the events of the entry that granted it.
+pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
+    let grant = |event: &Event| match &event.fact {
+        Fact::Worker(moved) if moved.step == Some(remuda_registry::worker::Step::Acquire) => Some(moved.clone()),
+        _ => None,
+    };
+    let at = events.iter().position(|event| grant(event).is_some_and(|moved| moved.epoch == Some(epoch)))?;
+    // The end of a waiter follows its grants, and names the first of them.
+    let waiter = events[at..].iter().find(|event| grant(event).is_none()).and_then(|event| match &event.fact {
+        Fact::WaiterEnded { end, waited, .. } => {
+            end.granted().filter(|(_, first)| *first <= epoch).map(|_| (end, *waited))
+        }
+        _ => None,
+    });
+    let (waited, why) = match waiter {
+        Some((WaiterEnd::Served { grounds, .. }, waited)) => (waited, why_its_turn(grounds)),
+        Some((_, waited)) => (waited, FIRST.to_owned()),
+        None => (Millis(0), "the worker was free".to_owned()),
+    };
+    let is_warm = grant(&events[at])?.because.as_deref() == Some(WARM);
+    Some((waited, if is_warm { format!("{why}; it had had a job with the same key before") } else { why }))
+}

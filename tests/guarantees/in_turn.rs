@@ -1,0 +1,136 @@
+//! `in_turn`: in a shared pool a worker goes to the team that has the fewest, no limit is exceeded, and only jobs that agreed make way.
+//!
+//! Judged from events alone, so the pool has the settings that are named here, and a job's name says its team: see [`job`]. Nobody in
+//! it waits for as long as `lease.max`.
+
+use std::collections::BTreeMap;
+
+use super::Verdict;
+use super::history::{Condition, Event};
+
+/// The label that the pool is shared by.
+pub const LABEL: &str = "team";
+/// The team whose jobs make way.
+pub const NIGHTLY: &str = "nightly";
+/// The team that has a limit.
+pub const LIMITED: &str = "db";
+/// That limit.
+pub const LIMIT: u32 = 1;
+/// All teams.
+pub const TEAMS: [&str; 4] = ["web", "mobile", LIMITED, NIGHTLY];
+/// How long somebody has waited before a job is asked to make way, in milliseconds of log time.
+const ASK_AFTER: u64 = 30_000;
+
+/// The name of a job of a team. `any`: it would take any worker of the pool.
+pub fn job(name: &str, team: &str, any: bool) -> String {
+    format!("{name}-{}-of-{team}", if any { "any" } else { "picky" })
+}
+
+fn team_of(job: &str) -> Option<&str> {
+    job.rsplit_once("-of-").map(|(_, team)| team)
+}
+
+/// The shared pool as the events so far make it.
+#[derive(Default)]
+struct Pool<'a> {
+    /// Teams by the workers that they hold.
+    held: BTreeMap<&'a str, &'a str>,
+    /// Since when jobs have waited.
+    waiting: BTreeMap<&'a str, u64>,
+}
+
+/// Judges the promise. The ends of waits name their jobs.
+pub fn judge(events: &[Event]) -> Verdict {
+    let (mut verdict, mut pool) = (Verdict::new("in_turn"), Pool::default());
+    for event in events {
+        match (event.kind.as_str(), team_of(&event.job)) {
+            ("WaiterQueued", Some(_)) => drop(pool.waiting.insert(&event.job, event.log_time)),
+            ("WaiterEnded", Some(_)) => drop(pool.waiting.remove(event.job.as_str())),
+            ("WorkerDraining", _) if event.actor == "make_way" => pool.judge_asking(event, &mut verdict),
+            (_, Some(team)) if event.to == Some(Condition::Busy) => {
+                pool.judge_grant(event, team, &mut verdict);
+                pool.held.insert(&event.worker, team);
+            }
+            _ if event.from == Some(Condition::Busy) => drop(pool.held.remove(event.worker.as_str())),
+            _ => {}
+        }
+    }
+    verdict
+}
+
+impl Pool<'_> {
+    fn has(&self, team: &str) -> usize {
+        self.held.values().filter(|holder| **holder == team).count()
+    }
+
+    fn is_held_back(&self, team: &str) -> bool {
+        team == LIMITED && self.has(team) >= LIMIT as usize
+    }
+
+    /// Those that wait, neither make way nor are held back: job, team, and since when.
+    fn entitled(&self) -> impl Iterator<Item = (&str, &str, u64)> {
+        let all = self.waiting.iter().filter_map(|(job, since)| Some((*job, team_of(job)?, *since)));
+        all.filter(|(_, team, _)| *team != NIGHTLY && !self.is_held_back(team))
+    }
+
+    fn judge_grant(&self, event: &Event, team: &str, verdict: &mut Verdict) {
+        let (at, job) = (event.position(), &event.job);
+        if team == LIMITED {
+            verdict.require(!self.is_held_back(team), || format!("{at:?} {job} exceeds its limit"));
+        }
+        for (other, theirs, _) in
+            self.entitled().filter(|(other, theirs, _)| other.contains("-any-") && *theirs != team)
+        {
+            let (has, they_have) = (self.has(team), self.has(theirs));
+            verdict.require(team != NIGHTLY && has <= they_have, || {
+                format!("{at:?} {job}, whose team has {has}, goes before {other}, whose team has {they_have}")
+            });
+        }
+    }
+
+    fn judge_asking(&self, event: &Event, verdict: &mut Verdict) {
+        let (at, worker, team) = (event.position(), &event.worker, self.held.get(event.worker.as_str()));
+        verdict.require(team == Some(&NIGHTLY), || format!("{at:?} {worker}: a job of {team:?} is asked to make way"));
+        let is_due = self.entitled().any(|(_, _, since)| since + ASK_AFTER <= event.log_time);
+        verdict.require(is_due, || format!("{at:?} {worker} is to make way, though nobody has waited for that"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waits(team: &str) -> Event {
+        Event { kind: "WaiterQueued".into(), job: job("j", team, true), ..Event::default() }
+    }
+
+    fn gets(team: &str, worker: &str) -> Event {
+        Event { to: Some(Condition::Busy), job: job("k", team, true), worker: worker.into(), ..Event::default() }
+    }
+
+    fn asked(worker: &str, log_time: u64) -> Event {
+        let (kind, actor, worker) = ("WorkerDraining".into(), "make_way".into(), worker.into());
+        Event { kind, actor, worker, log_time, ..Event::default() }
+    }
+
+    #[test]
+    fn each_rule_accepts_and_rejects() {
+        let ends = Event { from: Some(Condition::Busy), worker: "a".into(), ..Event::default() };
+        for (events, holds) in [
+            (vec![gets("web", "a"), waits("web"), gets("mobile", "b")], true),
+            (vec![gets("web", "a"), waits("mobile"), gets("web", "b")], false),
+            (vec![gets("web", "a"), waits("mobile"), ends.clone(), gets("web", "b")], true),
+            (vec![gets("web", "a"), waits("web"), gets(NIGHTLY, "b")], false),
+            (vec![gets(LIMITED, "a"), waits(LIMITED), gets(NIGHTLY, "b")], true),
+            (vec![gets(LIMITED, "a"), gets(LIMITED, "b")], false),
+            (vec![gets(LIMITED, "a"), ends, gets(LIMITED, "b")], true),
+            (vec![gets(NIGHTLY, "a"), waits("web"), asked("a", ASK_AFTER)], true),
+            (vec![gets(NIGHTLY, "a"), waits("web"), asked("a", ASK_AFTER - 1)], false),
+            (vec![gets(NIGHTLY, "a"), waits(NIGHTLY), asked("a", ASK_AFTER)], false),
+            (vec![gets("mobile", "a"), waits("web"), asked("a", ASK_AFTER)], false),
+        ] {
+            let verdict = judge(&events);
+            assert!(verdict.judged > 0 && verdict.holds() == holds, "{verdict:?} of {events:?}");
+        }
+    }
+}
