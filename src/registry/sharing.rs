@@ -1,6 +1,6 @@
 //! Fair sharing of a pool: the settings `share_by`, `make_way` and `limits`, and the order in which they put waiting jobs.
 //!
-//! All three go by the labels of jobs. A free worker goes to the waiter with the least [`Turn`] among those that no limit holds back:
+//! All three go by the labels of jobs. A free worker goes to the waiter with the least `Turn` among those that no limit holds back:
 //! to the team that has the fewest workers now. Past use does not count, so a team that used idle workers owes nothing.
 //!
 //! Invariants (judged by `check/sharing.rs`)

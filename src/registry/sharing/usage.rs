@@ -27,7 +27,7 @@ pub struct Usage {
     pub worker_time: Millis,
     /// How many of them ended to make way.
     pub made_way: u64,
-    /// How many are in `usual`, up to [`LEASES_REMEMBERED`].
+    /// How many are in `usual`, up to `LEASES_REMEMBERED`.
     measured: u64,
     /// The moving average of its leases, without those of jobs that make way.
     usual: Millis,
