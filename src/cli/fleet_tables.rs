@@ -38,11 +38,11 @@ impl Tabular for v1::ListWaitersResponse {
             return "No job waits.".to_owned();
         }
         let row = |w: &v1::Waiter| {
-            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), waiting::why(w), wants(w)]
+            vec![w.job_id.clone(), short(&w.pool), since(w.queued_at), w.holder.clone(), wants(w), waiting::why(w)]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::order(waiter));
-        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WHY", "WANTS"], waiters.into_iter().map(row)))
+        terminal::fitted(&rows(&["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"], waiters.into_iter().map(row)))
     }
 }
 

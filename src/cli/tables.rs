@@ -51,13 +51,21 @@ pub(crate) fn about(worker: &v1::Worker) -> String {
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, why(&c.reason))).unwrap_or_default()
 }
 
+/// What follows a worker's state in a list.
+fn cordoned(worker: &v1::Worker) -> &'static str {
+    match &worker.cordon {
+        Some(cordon) if cordon.actor == remuda_wire::MAKE_WAY_ACTOR => " (makes way)",
+        Some(_) => " (cordoned)",
+        None => "",
+    }
+}
+
 impl Tabular for v1::ListWorkersResponse {
     fn table(&self) -> String {
         let row = |w: &v1::Worker| {
-            let cordoned = if w.cordon.is_some() { " (cordoned)" } else { "" };
             vec![
                 short(&w.name),
-                state(w.state()) + cordoned,
+                state(w.state()) + cordoned(w),
                 moment(w.since),
                 w.uses.to_string(),
                 about(w),
@@ -74,10 +82,17 @@ impl Tabular for v1::ListWorkersResponse {
                 (_, Some(run)) if run.attempt <= 1 => String::new(),
                 _ => about(w),
             };
-            let cordoned = if w.cordon.is_some() { " (cordoned)" } else { "" };
             let host = w.labels.get("host").cloned().unwrap_or_default();
             let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
-            vec![short(&w.name), state(w.state()) + cordoned, since(w.since), host, w.uses.to_string(), about, others]
+            vec![
+                short(&w.name),
+                state(w.state()) + cordoned(w),
+                since(w.since),
+                host,
+                w.uses.to_string(),
+                about,
+                others,
+            ]
         };
         let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
         terminal::fitted(&rows(&header, self.workers.iter().map(row)))

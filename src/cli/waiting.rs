@@ -135,8 +135,10 @@ fn about(seconds: i64) -> Option<String> {
 
 /// Sorts a list of waiters into the order in which they will be served. In a pool that is not shared they come in that order.
 pub(crate) fn order(waiter: &Waiter) -> (String, bool, u32) {
-    let ahead = if waiter.team.is_empty() && waiter.reason.is_empty() { 0 } else { waiter.ahead };
-    (waiter.pool.clone(), waiter.held_back_by.is_some(), ahead)
+    if waiter.reason.is_empty() {
+        return (waiter.pool.clone(), false, 0);
+    }
+    (waiter.pool.clone(), waiter.stuck || waiter.held_back_by.is_some(), waiter.ahead)
 }
 
 /// The same, with the labels that there are where no worker has those that the job wants.

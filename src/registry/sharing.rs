@@ -125,7 +125,11 @@ impl Sharing {
 
     /// Under which name a job's use is counted.
     pub(crate) fn account(&self, job_labels: &Labels) -> Team {
-        job_labels.get(self.share_by.as_deref().unwrap_or(TEAM_LABEL)).cloned().unwrap_or_default()
+        job_labels.get(self.account_label()).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn account_label(&self) -> &str {
+        self.share_by.as_deref().unwrap_or(TEAM_LABEL)
     }
 
     /// The limits that apply to a job.

@@ -113,7 +113,7 @@ impl Entry<'_> {
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed(id, &before, actor);
         let (was, is) = (&before.placement.sharing, &spec.placement.sharing);
-        if was.share_by != is.share_by {
+        if was.account_label() != is.account_label() {
             self.state.forget_usage(id);
         }
         if was != is {

@@ -98,8 +98,10 @@ pub(super) fn why_it_waits(standing: &Standing) -> String {
     let way = standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
         let own = format!("{} {}", named(&team.own.team), has(&team.own.team, team.own.has));
-        let other =
-            |rival: &Rival| format!("{} of {} ({})", rival.jobs, named(&rival.team), has(&rival.team, rival.has));
+        let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {
+            "" => format!("{jobs} without a team"),
+            team => format!("{jobs} of team {team} ({})", has(team, *workers)),
+        };
         let mut first: Vec<_> = team.others.iter().map(other).collect();
         let unnamed = standing.ahead - team.own.jobs - team.others.iter().map(|rival| rival.jobs).sum::<u64>();
         first.extend((unnamed > 0).then(|| format!("{unnamed} of other teams")));

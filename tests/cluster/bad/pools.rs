@@ -22,11 +22,12 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
         update(world),
         delete(world),
         of_name("remuda.v1.PoolService/GetPool"),
-        of_name("remuda.v1.PoolService/GetPoolStats"),
+        of_name("remuda.v1.PoolService/GetPoolStats").any("capacity", "a flag"),
         of_name("remuda.v1.PoolService/ListPoolMinutes"),
         method("remuda.v1.PoolService/ListWaiters", json!({}))
             .bad("pool", ["default", "pools/", "pools/A", "pools/default/workers/w-1", "*"].map(Value::from))
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
+            .any("job_id", "what is no id is that of no job")
             .bad("page_size", [(-1).into(), i32::MIN.into()])
             .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), long(2_000)])
             .bad_alone("page_token", &["page_token"], [other.next_page_token.clone().into()])
@@ -151,6 +152,21 @@ impl Method {
             .faults(at)
             .breaker(at)
             .root(at)
+            .sharing(at)
+    }
+
+    fn sharing(self, at: &str) -> Self {
+        let limits = format!("{at}.limits");
+        let first = |field: &str| format!("{limits}[0].{field}");
+        self.bad(&format!("{at}.share_by"), ["team=web".into(), "a b".into(), "a\u{0}".into(), long(400)])
+            .bad(&format!("{at}.make_way"), ["a in b".into(), "=".into(), "a\u{0}".into()])
+            .bad_alone(&limits, &[&first("workers")], [json!([{}])])
+            .bad_alone(&limits, &[&first("jobs")], [json!([{"jobs": "a in b", "workers": 1}])])
+            .bad_alone(&limits, &[&first("each")], [json!([{"each": "a=b", "workers": 1}])])
+            .bad_alone(&limits, &[&limits], [many(json!({"workers": 1}), 17)])
+            .any(&format!("{limits}[].jobs"), "tried with the whole list")
+            .any(&format!("{limits}[].each"), "tried with the whole list")
+            .any(&format!("{limits}[].workers"), "tried with the whole list")
     }
 
     fn root(mut self, at: &str) -> Self {

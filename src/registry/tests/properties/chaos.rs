@@ -141,17 +141,18 @@ impl Chaos {
         }
     }
 
-    /// Has a job wait long enough for a worker whose job makes way, if there is one: by chance leases end before that.
+    /// Has a job that makes way take a free worker, and another wait for that one: by chance leases end before anybody is asked.
     fn wait_for_who_makes_way(&mut self) {
-        let state = &self.bench.state;
-        let Some(sharing) = state.pool(&pool(0)).map(|pool| &pool.spec.placement.sharing) else { return };
-        let makes_way = |worker: &&Worker| worker.lease().is_some_and(|lease| sharing.makes_way(&lease.job_labels));
-        let Some(worker) = state.workers().filter(|worker| worker.id.pool == pool(0)).find(makes_way) else { return };
-        let name = Some(worker.id.name.clone());
-        let Command::AcquireWorker(any) = self.acquire() else { return };
-        let (selector, job_labels, wait) = (Selector::default(), Labels::new(), Millis::mins(1));
-        let acquire = AcquireWorker { pool: pool(0), name, selector, job_labels, wait, ..*any };
-        self.entry(vec![Request::unmarked(Command::AcquireWorker(Box::new(acquire)))]);
+        let is_shared = self.bench.state.pool(&pool(0)).is_some_and(|pool| pool.spec.placement.sharing.is_set());
+        let is_free = |worker: &&Worker| worker.id.pool == pool(0) && worker.state.kind() == StateKind::Available;
+        let name = self.bench.state.workers().find(is_free).map(|worker| worker.id.name.clone());
+        let (Command::AcquireWorker(any), true) = (self.acquire(), is_shared && name.is_some()) else { return };
+        for (job, job_labels) in [("night", [("job-key".into(), "night".into())].into()), ("day", Labels::new())] {
+            let (job, name, selector) = (format!("{job}-{}", self.seq).into(), name.clone(), Selector::default());
+            let wait = Millis::mins(1);
+            let acquire = AcquireWorker { pool: pool(0), job, name, selector, job_labels, wait, ..(*any).clone() };
+            self.entry(vec![Request::unmarked(Command::AcquireWorker(Box::new(acquire)))]);
+        }
         self.bench.now += limits::MAKE_WAY_AFTER.0;
         self.entry(vec![Request::unmarked(Command::AskToMakeWay { pool: pool(0) })]);
     }

@@ -174,6 +174,19 @@ fn a_job_that_wants_more_than_its_share_gets_it() {
 }
 
 #[test]
+fn how_long_teams_take_is_known_from_before_share_by_unless_it_names_another_label() {
+    let mut farm = farm(Sharing::default(), &[("std", 3)]);
+    add(&mut farm, 3, &Job::of("web", 0, 60));
+    add(&mut farm, 3, &Job::of("web", 0, HOUR));
+    let last = farm.add(Job::of("web", 0, HOUR));
+    farm.run_until(100);
+    for (label, expected) in [("team", Some(Millis::secs(20))), ("repository", None)] {
+        farm.set(spec(Sharing { share_by: Some(label.into()), ..Sharing::default() }));
+        assert_eq!(farm.standings(&[last])[0].1.expected, expected);
+    }
+}
+
+#[test]
 fn share_by_counts_the_leases_and_waiters_that_are_there() {
     let mut farm = farm(Sharing::default(), &[("std", 3)]);
     (0..9).for_each(|number| _ = farm.add(Job::of("web", 0, 100 + 100 * number)));

@@ -44,7 +44,8 @@ export const pageOf = ({ worker, epoch, waiter }) =>
 
 /** In the order in which they will be served. In a pool that is not shared they come in that order. @param {Waiter[]} waiters */
 export function inTurn(waiters) {
-  const turn = (/** @type {Waiter} */ { heldBackBy, reason, ahead = 0 }) => heldBackBy ? 2 ** 32 : reason ? ahead : 0;
+  const turn = (/** @type {Waiter} */ { heldBackBy, stuck, reason, ahead = 0 }) =>
+    !reason ? 0 : heldBackBy || stuck ? 2 ** 32 : ahead;
   return waiters.toSorted((one, other) => one.pool.localeCompare(other.pool) || turn(one) - turn(other));
 }
 

@@ -123,6 +123,7 @@ export interface Waiter {
   team?: string;
   expectedWait?: string;
   heldBackBy?: object;
+  makesWay?: boolean;
   reason?: string;
 }
 

@@ -42,17 +42,18 @@ function away({ pool, selector, worker, fits }) {
  */
 function waits(waiter, all, told) {
   const { jobId, place, queuedAt, expiresAt, selector, priority, stuck, pool, worker, count = 1, holder } = waiter;
+  const { team, makesWay, heldBackBy, reason, ahead = 0 } = waiter;
   const why = whyWaits(waiter);
   const whom = worker ? h("a", { href: address(worker) }, workerId(worker)) : count > 1 ? `${count} at once` : "";
   const wants = [whom, whom && selector ? ", " : "", selector ? h("code", {}, selector) : whom ? "" : "any worker"];
-  const about = [holder ? `by ${holder}` : "", priority ? `priority ${priority}` : ""].filter(Boolean).join(", ");
-  const wish = [pool, selector, worker, count, waiter.team, waiter.heldBackBy && waiter.reason].join();
+  const about = [team, holder ? `by ${holder}` : "", priority ? `priority ${priority}` : ""].filter(Boolean).join(", ");
+  const wish = [pool, selector, worker, count, team, makesWay, heldBackBy && reason].join();
   const says = stuck || !told.has(wish);
   told.add(wish);
   return h(
     "li",
     { class: stuck ? "stuck" : null, title: `${why} It waits until ${minute(expiresAt)} at most.` },
-    h("span", { class: "place" }, waiter.heldBackBy ? "" : waiter.reason ? (waiter.ahead ?? 0) + 1 : place),
+    h("span", { class: "place" }, !reason ? place : heldBackBy || stuck ? "" : ahead + 1),
     h(
       "div",
       {},
