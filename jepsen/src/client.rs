@@ -9,7 +9,7 @@
 //!   holder    leases that outlive themselves   keeper    the same for minutes, renewed by the library
 //!   lister    workers in pages                 puppet    an agent that reports late
 //!   guest     calls under accounts that end    earlier   an earlier release's command as one more client
-//!   sharer    teams in a shared pool
+//!   sharer    teams in a shared pool           quitter   acquires that are cancelled
 //! ```
 //!
 //! Never here: a judgment, and faults.
@@ -23,6 +23,7 @@ mod keeper;
 mod lister;
 mod operator;
 mod puppet;
+mod quitter;
 mod repeater;
 mod sharer;
 
@@ -163,7 +164,7 @@ pub(crate) async fn work(
     let process = load.processes.fetch_add(1, Ordering::Relaxed);
     let pauses = match role {
         Role::Asker(_) | Role::Reader(_) => limits::ASKER_PAUSES,
-        Role::Lister | Role::Puppet | Role::Tender => limits::LONG_PAUSES,
+        Role::Lister | Role::Puppet | Role::Tender | Role::Quitter => limits::LONG_PAUSES,
         _ => 1,
     };
     let most = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pauses;
@@ -191,6 +192,7 @@ impl Worker {
             Wish::Keep => self.keep().await,
             Wish::Hold => self.hold().await,
             Wish::List => self.list().await,
+            Wish::Quit => self.quit().await,
             Wish::Play => self.play().await,
             Wish::Tend => self.tend().await,
             Wish::Share(team) => self.share(team).await,
@@ -426,6 +428,7 @@ impl Worker {
             | Role::Follower
             | Role::Operator(_)
             | Role::Lister
+            | Role::Quitter
             | Role::Tender
             | Role::Sharer(_)
             | Role::Puppet => Patience::within(limits::CALL),
@@ -446,6 +449,7 @@ impl Worker {
             | Role::Operator(_)
             | Role::Holder
             | Role::Lister
+            | Role::Quitter
             | Role::Puppet
             | Role::Tender
             | Role::Sharer(_)

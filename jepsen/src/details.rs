@@ -40,6 +40,12 @@ pub(crate) enum Detail {
     Renewed { worker: String, epoch: u64, revision: u64, lasts: u64 },
     /// An operator's order at this revision: the drain ends the lease then, in log time.
     Drained { worker: String, revision: u64, until: u64 },
+    /// The same of a drain that was ordered to end the lease at once.
+    DrainedNow { worker: String, revision: u64, until: u64 },
+    /// The cancel of this job's acquire was answered at this revision.
+    Cancelled { job: String, revision: u64 },
+    /// A return was said to have ended at this revision, with its worker in this state.
+    ReturnEnded { return_id: u64, revision: u64, state: Condition },
     /// Workers as a read showed them that was sent then, on the history's clock.
     Shown(Shown),
     /// This process calls under a guest's account.

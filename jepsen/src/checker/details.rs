@@ -3,6 +3,9 @@
 //! ```text
 //!   granted until T, renewed until T'    no clock ends the lease before T', in log time
 //!   drained until T                      no renewal goes beyond T, and the drain does not end the lease before
+//!   drained at once                      the drain's deadline is the time of the order
+//!   cancelled at revision R              the job does not wait at R, nor later
+//!   a return ended at R, in a state      there its worker went from Cleaning to that state
 //!   shown at revision R                  each worker is as the model has it there; a list has all of them, in order
 //! ```
 //!
@@ -11,12 +14,14 @@
 //!
 //! Never here: what the model does, see [`crate::model`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use remuda_tests::guarantees::history::Condition;
 
 use crate::cluster::POOL;
 use crate::details::{Detail, Shown};
 use crate::model::Model;
-use crate::names::Id;
+use crate::names::{Id, NONE};
 use crate::trial::{Ending, Fact, Kind, Trial};
 use crate::verdict::Finding;
 
@@ -37,6 +42,11 @@ struct Judge<'a> {
     leases: BTreeMap<(Id, u64), Granted>,
     /// Workers that are drained: the revision of the order, and until when, where the answer to it is known.
     drains: BTreeMap<Id, (u64, Option<u64>)>,
+    /// Jobs that wait, and jobs whose acquires were cancelled.
+    waiting: BTreeSet<Id>,
+    cancelled: BTreeSet<Id>,
+    /// Returns that have ended: at which revision, and in which state.
+    returns: BTreeMap<u64, (u64, Condition)>,
     /// When answers were heard, each with the highest revision up to then.
     heard: Vec<(u64, u64)>,
     wrong: Vec<String>,
@@ -77,9 +87,12 @@ pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
 fn revision(detail: &Detail) -> Option<u64> {
     match detail {
         Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } => None,
-        Detail::Granted { revision, .. } | Detail::Renewed { revision, .. } | Detail::Drained { revision, .. } => {
-            Some(*revision)
-        }
+        Detail::Granted { revision, .. }
+        | Detail::Renewed { revision, .. }
+        | Detail::Drained { revision, .. }
+        | Detail::DrainedNow { revision, .. }
+        | Detail::Cancelled { revision, .. }
+        | Detail::ReturnEnded { revision, .. } => Some(*revision),
         Detail::Shown(shown) => shown.revisions.first().copied(),
     }
 }
@@ -95,7 +108,20 @@ impl<'a> Judge<'a> {
             *revision = highest;
         }
         let (model, leases, drains) = (Model::new(trial), BTreeMap::new(), BTreeMap::new());
-        Self { trial, model, leases, drains, heard, wrong: Vec::new(), judged: 0, seen: (0, 0) }
+        let (waiting, cancelled, returns) = Default::default();
+        Self {
+            trial,
+            model,
+            leases,
+            drains,
+            waiting,
+            cancelled,
+            returns,
+            heard,
+            wrong: Vec::new(),
+            judged: 0,
+            seen: (0, 0),
+        }
     }
 
     fn require(&mut self, holds: bool, tell: impl FnOnce() -> String) {
@@ -137,6 +163,25 @@ impl<'a> Judge<'a> {
                     *end = Some(*until);
                 }
             }
+            Detail::DrainedNow { worker, revision, until } => {
+                let ordered = self.drains.get(&self.trial.workers.id(worker));
+                if ordered.is_some_and(|(ordered, _)| ordered == revision) {
+                    self.require(*until <= now, || {
+                        format!("{worker}: drained at once at {revision}, in log time {now}, and goes on until {until}")
+                    });
+                }
+            }
+            Detail::Cancelled { job, revision } => {
+                let id = self.trial.jobs.id(job);
+                self.require(!self.waiting.contains(&id), || format!("{job} was cancelled at {revision}, and waits"));
+                self.cancelled.extend((id != NONE).then_some(id));
+            }
+            Detail::ReturnEnded { return_id, revision, state } => {
+                let known = self.returns.get(return_id).copied();
+                self.require(known == Some((*revision, *state)), || {
+                    format!("return {return_id} is told as {state:?} at {revision}, while the log has {known:?}")
+                });
+            }
             Detail::Shown(shown) => self.look(shown),
         }
     }
@@ -152,7 +197,23 @@ impl<'a> Judge<'a> {
 
     /// A fact before the model takes it.
     fn watch(&mut self, fact: &Fact) {
+        if let (Some(Condition::Cleaning), Some(to), Some(worker)) =
+            (fact.from, fact.to, self.model.worker(fact.worker))
+            && to != Condition::Cleaning
+        {
+            self.returns.insert(worker.last_return, (fact.revision, to));
+        }
         match fact.kind {
+            Kind::Queued => {
+                let job = self.trial.jobs.name(fact.job);
+                if self.cancelled.contains(&fact.job) {
+                    self.wrong.push(format!("{job} begins to wait at {}, though it was cancelled", fact.revision));
+                }
+                self.waiting.insert(fact.job);
+            }
+            Kind::WaiterEnded { .. } => {
+                self.waiting.remove(&fact.job);
+            }
             Kind::Ordered { drain: true, .. } => {
                 self.drains.insert(fact.worker, (fact.revision, None));
             }
@@ -214,7 +275,7 @@ impl<'a> Judge<'a> {
 
 #[cfg(test)]
 mod tests {
-    use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Op};
+    use remuda_tests::guarantees::history::{Answer, Call, Effect, Op};
 
     use super::*;
     use crate::details::ShownWorker;
@@ -299,6 +360,45 @@ mod tests {
         assert_found(&drained(true, 4, Some((1, 3_001))), "though drained until");
         assert_eq!(drained(true, 6, Some((5, 0))), [""; 0], "it is past its deadline, and not ended yet");
         assert_found(&drained(true, 6, Some((5, 1))), "though drained until");
+    }
+
+    #[test]
+    fn a_drain_at_once_that_lets_the_lease_run_on_is_found() {
+        let drained = |later: u64| {
+            let mut log = SampleLog::new(&[WORKER]);
+            let (_, mut details) = held(&mut log);
+            let revision = log.note(WORKER, "WorkerDraining", "Ready");
+            details.push(Detail::DrainedNow { worker: WORKER.into(), revision, until: revision * 1_000 + later });
+            violations(&log, &[], &details)
+        };
+        assert_eq!(drained(0), [""; 0]);
+        assert_found(&drained(1), "and goes on until");
+    }
+
+    #[test]
+    fn a_job_that_waits_after_its_cancel_is_found() {
+        let mut log = SampleLog::new(&[WORKER]);
+        let [queued, ended] = ["WaiterQueued", "WaiterEnded"].map(|kind| {
+            let revision = log.note("", kind, "");
+            log.events.last_mut().unwrap().job = "j".into();
+            revision
+        });
+        let cancelled = |revision| violations(&log, &[], &[Detail::Cancelled { job: "j".into(), revision }]);
+        assert_eq!(cancelled(ended), [""; 0]);
+        assert_found(&cancelled(queued), "and waits");
+        assert_found(&cancelled(queued - 1), "begins to wait");
+    }
+
+    #[test]
+    fn a_return_that_is_told_with_another_end_is_found() {
+        let mut log = SampleLog::new(&[WORKER]);
+        let clean = log.events.iter().find(|event| event.to == Some(Condition::Ready)).unwrap().clone();
+        log.note(WORKER, "AgentBack", "");
+        let told =
+            |revision, state| violations(&log, &[], &[Detail::ReturnEnded { return_id: clean.run, revision, state }]);
+        assert_eq!(told(clean.revision, Condition::Ready), [""; 0]);
+        assert_found(&told(clean.revision, Condition::Maintenance), "while the log has");
+        assert_found(&told(clean.revision + 1, Condition::Ready), "while the log has");
     }
 
     /// The worker as it is while its lease is held.

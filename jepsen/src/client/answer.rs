@@ -96,7 +96,7 @@ fn decided_at(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     number("decided_revision").and_then(|_| number("revision"))
 }
 
-fn last_number(name: &str) -> Option<u64> {
+pub(super) fn last_number(name: &str) -> Option<u64> {
     name.rsplit('/').next()?.parse().ok()
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use remuda_client::{Answered, Error};
-use remuda_tests::guarantees::history::{Answer, Call, Effect};
+use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 use remuda_wire::v1::{self, ResponseHeader};
 
 use super::{Worker, answer};
@@ -24,6 +24,8 @@ const REST: u64 = 300;
 const DRAIN: u64 = 1_500;
 /// Time after which a drain ends a lease, in milliseconds.
 const DEADLINE: i32 = 200;
+/// The reason of a drain at once, by which its answer is told from that of another drain.
+const NOW: &str = "now";
 /// What a worker is in Maintenance for that is held for examination.
 const HELD: &str = "HELD";
 
@@ -33,6 +35,7 @@ enum Verb {
     Cordon,
     Uncordon,
     Drain,
+    DrainNow,
     Maintain,
     Hold,
     Resume,
@@ -50,15 +53,15 @@ impl Worker {
             .map(|(_, worker)| worker.clone())
             .collect();
         let worker = self.stream.pick(&mine).clone();
-        let verb = *self.stream.pick(&[Verb::Cordon, Verb::Drain, Verb::Maintain, Verb::Hold]);
+        let verb = *self.stream.pick(&[Verb::Cordon, Verb::Drain, Verb::DrainNow, Verb::Maintain, Verb::Hold]);
         let (_, ordered) = self.order(verb, &worker).await?;
         let (back, most) = match verb {
             Verb::Maintain | Verb::Hold => (Verb::Resume, REST),
             Verb::Drain => (Verb::Uncordon, DRAIN),
-            Verb::Cordon | Verb::Uncordon | Verb::Resume => (Verb::Uncordon, REST),
+            Verb::Cordon | Verb::DrainNow | Verb::Uncordon | Verb::Resume => (Verb::Uncordon, REST),
         };
         if let Some((revision, worker)) = &ordered
-            && verb == Verb::Drain
+            && matches!(verb, Verb::Drain | Verb::DrainNow)
         {
             self.note_drain(*revision, worker)?;
         }
@@ -66,6 +69,7 @@ impl Worker {
         if let Some(lease) = ordered.filter(|_| verb == Verb::Hold).and_then(|(_, worker)| worker.lease) {
             self.examine(&worker, lease.epoch).await?;
         }
+        self.note_last_return(&worker).await?;
         for _ in 0..TRIES {
             if self.order(back, &worker).await?.0 {
                 break;
@@ -77,8 +81,33 @@ impl Worker {
     /// The end that a drain was said to have, where no other order has followed it already.
     fn note_drain(&self, revision: u64, worker: &v1::Worker) -> Result<()> {
         let ours = worker.cordon.as_ref().filter(|cordon| cordon.actor == ACTOR && cordon.drain_deadline_ms > 0);
-        let Some(until) = ours.map(|cordon| cordon.drain_deadline_ms) else { return Ok(()) };
-        self.load.details.put(&Detail::Drained { worker: bare(&worker.name), revision, until })
+        let Some(cordon) = ours else { return Ok(()) };
+        let (worker, until) = (bare(&worker.name), cordon.drain_deadline_ms);
+        self.load.details.put(&match cordon.reason.as_str() {
+            NOW => Detail::DrainedNow { worker, revision, until },
+            _ => Detail::Drained { worker, revision, until },
+        })
+    }
+
+    /// How a worker's latest return is said to have ended. After an order that is often not in the offer.
+    async fn note_last_return(&self, name: &str) -> Result<()> {
+        use v1::r#return::Result as Told;
+        let ended = async {
+            let request = v1::GetWorkerRequest { name: name.to_owned(), read: None };
+            let name = self.client.ask_with(self.patience(), request).await.ok()?.answer.worker?.last_return;
+            let request = v1::GetReturnRequest { name, ..Default::default() };
+            self.client.ask_with(self.patience(), request).await.ok()?.answer.ret
+        };
+        let Some(ended) = ended.await else { return Ok(()) };
+        let state = match ended.result() {
+            Told::Unspecified => return Ok(()),
+            Told::Accepted => Condition::Ready,
+            Told::Retired => Condition::Retired,
+            Told::Maintenance => Condition::Maintenance,
+            Told::Lost => Condition::Lost,
+        };
+        let return_id = answer::last_number(&ended.name).context("a return without a number")?;
+        self.load.details.put(&Detail::ReturnEnded { return_id, revision: ended.ended_revision, state })
     }
 
     /// Looks on the host for what the job of this epoch has left, if the worker is held before and after that.
@@ -100,7 +129,7 @@ impl Worker {
         let name = match verb {
             Verb::Cordon => "cordon",
             Verb::Uncordon => "uncordon",
-            Verb::Drain => "drain",
+            Verb::Drain | Verb::DrainNow => "drain",
             Verb::Maintain => "maintain",
             Verb::Hold => "hold",
             Verb::Resume => "resume",
@@ -121,6 +150,10 @@ impl Worker {
             Verb::Drain => {
                 let deadline = Some(prost_types::Duration { seconds: 0, nanos: DEADLINE * 1_000_000 });
                 let request = v1::DrainWorkerRequest { name, actor, deadline, ..Default::default() };
+                done(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
+            }
+            Verb::DrainNow => {
+                let request = v1::DrainWorkerRequest { name, actor, reason: NOW.to_owned(), ..Default::default() };
                 done(self.client.write_with(patience, request).await, |answer| (answer.header, answer.worker))
             }
             Verb::Maintain | Verb::Hold => {

@@ -91,15 +91,7 @@ impl Worker {
         request: R,
         read: impl Fn(&R::Answer) -> Result<(Answer, u64)>,
     ) -> Result<Option<(R::Answer, Effect)>> {
-        let Some(now) = self.log_time().await else { return Ok(None) };
-        self.repeats.sequence += 1;
-        let sequence = self.repeats.sequence;
-        let options = RequestOptions {
-            request_id: format!("{}/{sequence}", self.repeats.name),
-            not_after_ms: now + WINDOW,
-            attempt: 0,
-            answered_below: sequence,
-        };
+        let Some(options) = self.next_request().await else { return Ok(None) };
         let (mut sent, mut first) = (0, None);
         let hasty = matches!(self.role, Role::Hasty(_));
         let sendings = if hasty { 1 } else { SENDINGS };
@@ -140,6 +132,15 @@ impl Worker {
             }
         }
         Ok(first.flatten())
+    }
+
+    /// The id and the window of this client's next request.
+    pub(super) async fn next_request(&mut self) -> Option<RequestOptions> {
+        let not_after_ms = self.log_time().await? + WINDOW;
+        self.repeats.sequence += 1;
+        let sequence = self.repeats.sequence;
+        let request_id = format!("{}/{sequence}", self.repeats.name);
+        Some(RequestOptions { request_id, not_after_ms, attempt: 0, answered_below: sequence })
     }
 
     /// Log time as some replica reported it of late.

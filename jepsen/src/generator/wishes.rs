@@ -57,6 +57,8 @@ pub(crate) enum Role {
     Holder,
     /// It lists workers, page by page.
     Lister,
+    /// It cancels its acquires.
+    Quitter,
     /// It is an agent, whose reports come late.
     Puppet,
     /// It has an account of its own, which is removed while it is at work.
@@ -84,7 +86,7 @@ pub(crate) fn roles(workload: Workload, quick: bool, clients: u64, replicas: u64
 
 /// Those who are there in every run beside the clients: for what few calls show, and no workload is about.
 pub(crate) fn standing(quick: bool) -> Vec<Role> {
-    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::Puppet];
+    let mut roles = vec![Role::Holder, Role::Holder, Role::Holder, Role::Lister, Role::Puppet, Role::Quitter];
     // Other runs have operators where their workload has them.
     roles.extend(quick.then_some(Role::Operator(0)));
     roles
@@ -138,6 +140,8 @@ pub(crate) enum Wish {
     Hold,
     /// To see all workers.
     List,
+    /// To wait for a worker, and to cancel that.
+    Quit,
     /// To clean a worker, and to report it in every wrong way first.
     Play,
     /// To call under an account until that is removed, and some time longer.
@@ -157,6 +161,7 @@ pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> W
         (Role::Keeper, _) => Wish::Keep,
         (Role::Holder, _) => Wish::Hold,
         (Role::Lister, _) => Wish::List,
+        (Role::Quitter, _) => Wish::Quit,
         (Role::Puppet, _) => Wish::Play,
         (Role::Guest, _) => Wish::Visit,
         (Role::Tender, _) => Wish::Tend,

@@ -1,0 +1,52 @@
+//! A client that cancels its acquires: before they arrive, or while they wait for a label that no worker has.
+//!
+//! Never here: whether the waiter is gone then, see `checker/details.rs`.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use remuda_client::{Patience, Secret, Write as _};
+use remuda_wire::v1;
+
+use super::Worker;
+use crate::cluster::POOL;
+use crate::details::Detail;
+
+/// How long the acquire would wait.
+const WAIT: Duration = Duration::from_secs(2);
+/// The longest time until the cancel is sent, in milliseconds.
+const CANCEL_WITHIN: u64 = 100;
+
+impl Worker {
+    pub(super) async fn quit(&mut self) -> Result<()> {
+        let Some(options) = self.next_request().await else { return Ok(()) };
+        let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
+        let cancel = v1::CancelAcquireRequest {
+            acquire_request_id: options.request_id.clone(),
+            acquire_not_after_ms: options.not_after_ms,
+            request: None,
+        };
+        let acquire = v1::AcquireWorkerRequest {
+            pool: format!("pools/{POOL}"),
+            job_id: job.clone(),
+            selector: "zone=none".into(),
+            secret_sha256: Secret::random().sha256(),
+            wait: Some(WAIT.try_into()?),
+            ..Default::default()
+        };
+        let (once, pause) = (Patience::once(WAIT).with_effect(), self.stream.below(CANCEL_WITHIN));
+        let waits = self.client.call(&once, |attempt| {
+            let mut acquire = acquire.clone();
+            acquire.stamp(v1::RequestOptions { attempt: attempt.number, ..options.clone() });
+            remuda_client::Call::send(acquire, attempt.channel, attempt.timeout)
+        });
+        let cancels = async {
+            tokio::time::sleep(Duration::from_millis(pause)).await;
+            self.client.write_with(self.patience(), cancel).await
+        };
+        let (_, Ok(answered)) = tokio::join!(waits, cancels) else { return Ok(()) };
+        let revision = answered.answer.header.context("an answer without a header")?.revision;
+        self.load.details.put(&Detail::Cancelled { job, revision })
+    }
+}
