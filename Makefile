@@ -2,7 +2,7 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: demo operate test dirt clusters upgrades console runners release-test fuzz guided mutants survivors hours speed projects jobs roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
+.PHONY: demo operate test dirt clusters upgrades console runners release-test fuzz guided bugs mutants survivors hours speed projects jobs roots check fix golden reference figures bench growth optimized package package-test container-test deployments deps
 
 ## The main job: three replicas, four workers, a leader killed in the middle of a return.
 demo: deps
@@ -33,7 +33,8 @@ dirt:
 clusters:
 	.ci/deps check
 	cargo build --profile test --workspace --test cluster --test everyday --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cluster --test everyday -- --include-ignored
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cluster --test everyday -- --include-ignored \
+	  --skip given_to_two
 
 ## Upgrades from earlier releases, whose executables are taken from the folder REMUDA_RELEASES, or built where they are missing.
 ## `make test` has the first of these tests.
@@ -79,6 +80,17 @@ guided: SECONDS ?= 600
 guided:
 	.ci/deps check
 	SECONDS_EACH=$(SECONDS) .ci/guided
+
+## The bugs of jepsen/bugs.toml, planted in a copy of the sources: one chaos run for each, and which judge finds it. It goes on
+## where it was broken off. ONLY=NAME,NAME takes some. As root.
+bugs:
+	.ci/deps check
+	.ci/releases
+	.ci/mutants bugs
+	cargo build --profile test --workspace --test cluster --bin remuda-jepsen
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cluster -- --ignored given_to_two
+	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/debug/remuda-jepsen" mutants $(if $(ONLY),--only $(ONLY)) \
+	  --remuda "$(TARGET)/mutants/build/debug/remuda" --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
 
 ## Changes the registry's decisions in one place at a time, and names each change that neither its tests nor the simulation
 ## notice. After a new test it tries only those again that were let pass.

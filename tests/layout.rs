@@ -254,11 +254,11 @@ fn the_client_pulls_in_neither_storage_nor_raft() {
 }
 
 #[test]
-fn releases_hold_no_failpoints_and_no_planted_bugs() {
+fn releases_hold_no_failpoints() {
     let manifest = read("Cargo.toml");
     let release: Vec<_> = manifest.split("\n[").filter(|section| section.starts_with("profile.release")).collect();
     assert!(!release.is_empty(), "the manifest has no profile for releases");
-    assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put both in: {release:?}");
+    assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put them in: {release:?}");
 }
 
 /// The names in the picture of a crate's layers in docs/architecture.md, from the top.

@@ -36,7 +36,7 @@ pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
 pub(crate) use security::{Security, account, has_curl, trusted};
-pub(crate) use shape::{Gates, Health, PRIORITY_MAX, PUPPET_STEP, PUPPET_USES, Shape, has_failpoints};
+pub(crate) use shape::{Gates, Health, PRIORITY_MAX, PUPPET_STEP, PUPPET_USES, Shape, has_failpoints, has_word};
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};

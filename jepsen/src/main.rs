@@ -215,7 +215,7 @@ enum Command {
     },
     /// Plants known bugs, one per quick run, and shows which were found. Goes on where it was left.
     Mutants {
-        /// The executable with planted bugs; a debug build; by default the `remuda` beside this one.
+        /// The executable with planted bugs, which `.ci/mutants bugs` builds; by default the `remuda` beside this one.
         #[arg(long)]
         remuda: Option<PathBuf>,
         /// Where rows and runs are stored.

@@ -2,7 +2,7 @@
 //! faults that a bug needs. Those that no run has found have up to five longer runs with faults of all families, and the clean
 //! build has as many.
 //!
-//! A debug build holds all of them, and its environment chooses one. Each run is a process of its own in a
+//! The build of `.ci/mutants bugs` holds all of them, and its environment chooses one. Each run is a process of its own in a
 //! sandbox of its own, so that one that ends badly ends alone. A row is stored as its run ends, and a run that has a row is
 //! not done again: a matrix can be begun, left and gone on with.
 //!
@@ -11,7 +11,7 @@
 //! * The clean build has rows with the same seeds; whatever is found wrong there is a false alarm, and so is what is found in a run
 //!   whose bug never acted.
 //!
-//! Never here: how a bug is planted, see `remuda_daemon::mutant`; judging.
+//! Never here: how a bug is planted, see `bugs.toml`; judging.
 
 mod bugs;
 
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checker::Results;
 use crate::child;
-use crate::cluster::{executable, has_failpoints};
+use crate::cluster::{executable, has_word};
 use crate::verdict::Validity;
 use bugs::{BUGS, Bug, CLEAN};
 
@@ -91,15 +91,15 @@ struct Row {
 /// Runs what has no row yet, and shows the matrix.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
-    ensure!(has_failpoints(&remuda)?, "{} is a release build; give --remuda PATH, a debug build", remuda.display());
+    ensure!(has_word(&remuda, "REMUDA_MUTANT")?, "{} has no planted bugs; `make bugs` builds them", remuda.display());
     for name in &options.only {
-        ensure!(BUGS.iter().any(|bug| bug.name == name), "there is no mutant {name}");
+        ensure!(BUGS.iter().any(|bug| bug.name == *name), "there is no mutant {name}");
     }
     std::fs::create_dir_all(&options.store)?;
     let file = &options.rows;
     let mut rows = read(file)?;
     let version = version(&remuda)?;
-    for bug in BUGS.iter().filter(|bug| options.only.is_empty() || options.only.iter().any(|name| bug.name == name)) {
+    for bug in BUGS.iter().filter(|bug| options.only.is_empty() || options.only.contains(&bug.name)) {
         for seed in options.seed..options.seed + if options.full { FULL_RUNS } else { 1 } {
             let found = rows.iter().any(|row| row.bug == bug.name && row.detection == Detection::Caught);
             let same = |row: &Row| row.bug == bug.name && row.seed == seed && row.full == options.full;
@@ -131,10 +131,10 @@ fn version(remuda: &Path) -> Result<String> {
 /// One run with one bug.
 fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
-    let mutant = if bug.name == CLEAN { "" } else { bug.name };
+    let mutant = if bug.name == CLEAN { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("{} is no text", remuda.display()))?;
     let (seed_word, mut words) = (seed.to_string(), vec!["test"]);
-    words.extend(match (options.full, bug.faults) {
+    words.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
         (true, "") => vec![FULL],
         (full, faults) => vec![if full { FULL } else { SHORT }, "--fault", faults],
@@ -143,11 +143,11 @@ fn one(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) ->
     // After a restore leases may last ten minutes.
     let limit = if options.full || !bug.faults.is_empty() { child::QUICK_MAX * 4 } else { child::QUICK_MAX };
     let ran = child::run(&words, &store, mutant, limit)?;
-    let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, bug.name))?;
+    let acted = ran.folder.as_deref().map_or(Ok(false), |run| acted(run, &bug.name))?;
     let (results, seconds) = (ran.results, ran.seconds);
     let found_by = found_by(results.as_ref());
     let detection = detection(bug, acted, results.map(|results| results.validity));
-    let bug = bug.name.to_owned();
+    let bug = bug.name.clone();
     Ok(Row { bug, seed, full: options.full, detection, found_by, seconds, version: version.to_owned() })
 }
 
@@ -186,11 +186,12 @@ fn acted(run: &Path, name: &str) -> Result<bool> {
 fn matrix(rows: &[Row]) -> String {
     let mut text =
         String::from("| bug | what it breaks | run | outcome | found by | seconds |\n|---|---|---|---|---|---|\n");
-    for bug in BUGS {
+    for bug in BUGS.iter() {
         for row in rows.iter().filter(|row| row.bug == bug.name) {
             let detection =
                 serde_json::to_value(row.detection).ok().and_then(|detection| detection.as_str().map(str::to_owned));
-            let found = if row.found_by.is_empty() { bug.missed.unwrap_or("") } else { &row.found_by.join(", ") };
+            let found =
+                if row.found_by.is_empty() { bug.missed.as_deref().unwrap_or("") } else { &row.found_by.join(", ") };
             let (detection, seconds, kind) =
                 (detection.unwrap_or_default(), row.seconds, if row.full { "full" } else { "quick" });
             text.push_str(&format!(
@@ -242,27 +243,6 @@ mod tests {
         }
     }
 
-    /// The names in the product's own list.
-    fn planted() -> Vec<String> {
-        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-        let list = Path::new(&package).join("../src/daemon/mutant/armed.rs");
-        let text = std::fs::read_to_string(list).unwrap();
-        let list = text.split("ALL: &[&str] = &[").nth(1).unwrap().split("];").next().unwrap();
-        list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
-    }
-
-    #[test]
-    fn every_planted_bug_has_a_row_to_fill() {
-        let mut ours: Vec<&str> = BUGS.iter().map(|bug| bug.name).filter(|name| *name != CLEAN).collect();
-        ours.sort_unstable();
-        assert!(ours.len() >= 12, "the matrix is small: {ours:?}");
-        assert_eq!(ours, planted());
-        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-        let text = std::fs::read_to_string(Path::new(&package).join("../docs/testing.md")).unwrap();
-        let missing: Vec<_> = ours.iter().filter(|name| !text.contains(&format!("| `{name}` |"))).collect();
-        assert!(missing.is_empty(), "docs/testing.md lacks {missing:?}");
-    }
-
     #[test]
     fn only_a_bug_that_acted_can_be_caught() {
         let bug = BUGS.iter().find(|bug| bug.name == "drop-event").unwrap();
@@ -278,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_miss_and_a_false_alarm_fail_the_matrix_and_a_known_miss_does_not() {
-        let known = BUGS.iter().find(|bug| bug.missed.is_some()).unwrap().name;
+        let known = &BUGS.iter().find(|bug| bug.missed.is_some()).unwrap().name;
         assert_eq!(verdict(&[row("drop-event", Detection::Caught), row(known, Detection::Missed)]), Validity::Valid);
         assert_eq!(verdict(&[row("drop-event", Detection::Missed)]), Validity::Invalid);
         let later = Row { full: true, ..row("drop-event", Detection::Caught) };

@@ -25,5 +25,5 @@ pub use daemon::run;
 pub use helper::supervisor_main;
 pub use os::inherited::keep_open_files;
 pub use os::orphans::adopt as adopt_orphans;
-pub use remuda_daemon::{failpoint, mutant};
+pub use remuda_daemon::failpoint;
 pub use sandbox::HIDDEN;

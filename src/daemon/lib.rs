@@ -1,4 +1,4 @@
-//! What replicas and agents have in common: settings in layers, logs, atomic writes, failpoints and planted bugs for tests,
+//! What replicas and agents have in common: settings in layers, logs, atomic writes, failpoints for tests,
 //! panics that are caught, and text and file names of users.
 //!
 //! Each process has a schema of its own and a struct that the schema fills.
@@ -13,6 +13,5 @@ pub mod files;
 pub mod hidden;
 pub mod in_place;
 pub mod log;
-pub mod mutant;
 pub mod parent;
 pub mod settings;

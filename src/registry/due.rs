@@ -20,7 +20,6 @@ use crate::command::{Command, TrimTable};
 use crate::id::{PoolId, WorkerId};
 use crate::index::Timer;
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::state::State;
 use crate::time::LogTime;
 use crate::worker::WorkerState;
@@ -50,7 +49,7 @@ pub fn due(state: &State) -> Vec<Command> {
         for _ in 0..limits::DUE_MAX {
             let next = timers.peek().map_or(LogTime::MAX, |(at, _)| *at);
             if let Some((_, worker)) = workers.next_if(|(at, _)| *at <= next) {
-                commands.extend((!forgotten(state, worker)).then(|| of_worker(state, worker)));
+                commands.push(of_worker(state, worker));
                 continue;
             }
             match timers.next() {
@@ -89,12 +88,6 @@ fn of_worker(state: &State, id: &WorkerId) -> Command {
             unreachable!("{id}: Ready and Available workers have no timer of their own")
         }
     }
-}
-
-/// Never; a planted bug: half of the leases.
-fn forgotten(state: &State, id: &WorkerId) -> bool {
-    let lease = state.worker(id).and_then(|worker| worker.lease());
-    lease.is_some_and(|lease| lease.epoch.0.is_multiple_of(2)) && state.acts(Mutant::LoseExpiry)
 }
 
 /// As many idle checks as the pool may have at once.

@@ -43,7 +43,6 @@ pub mod lease;
 pub mod limits;
 pub mod lineage;
 mod load;
-pub mod mutant;
 pub mod needs;
 pub mod outcome;
 mod outcomes;

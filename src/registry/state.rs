@@ -28,7 +28,6 @@ use crate::index::{Index, IndexKeys, deadline};
 use crate::job::Visit;
 use crate::limits;
 use crate::lineage::Lineage;
-use crate::mutant::Mutant;
 use crate::outcomes::Outcomes;
 use crate::pool::{Pool, PoolSpec};
 use crate::request::{ClientRow, OutcomeRow};
@@ -101,8 +100,6 @@ pub struct State {
     pub(crate) pending: Changes,
     /// For the bytes of a row while it is hashed.
     pub(crate) buffer: Vec<u8>,
-    #[cfg(debug_assertions)]
-    pub(crate) planted: Option<crate::mutant::PlantedBug>,
 }
 
 /// Rows that are not the rows of a state.
@@ -162,8 +159,6 @@ impl Default for State {
             sum: 0,
             pending: Changes::default(),
             buffer: Vec::new(),
-            #[cfg(debug_assertions)]
-            planted: None,
         };
         state.settle_digest();
         state
@@ -226,12 +221,6 @@ impl State {
 
     /// Draws the next token.
     pub(crate) fn draw(&mut self) -> Token {
-        let reused = self.group().next_token.is_multiple_of(64) && self.has(Mutant::ReuseToken);
-        if reused && self.acts(Mutant::ReuseToken) {
-            let group = self.edit_group();
-            group.next_token += 1;
-            return Token(group.next_token - 2);
-        }
         let group = self.edit_group();
         let token = Token(group.next_token);
         group.next_token += 1;

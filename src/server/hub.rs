@@ -22,7 +22,6 @@ use remuda_registry::event::WaiterEnd;
 use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};
 
-use crate::mutant;
 use crate::raft::{AppliedEntry, Sink};
 
 /// What an inbox can wait for.
@@ -173,7 +172,6 @@ impl Hub {
 impl Sink for Hub {
     fn published(&self, published: AppliedEntry) {
         let AppliedEntry { revision, term, events, .. } = published;
-        let events = with_planted_bugs(revision, events);
         if !events.is_empty() {
             self.wake(events.iter().filter_map(key_of));
         }
@@ -241,17 +239,6 @@ impl Drop for Inbox {
             }
         }
     }
-}
-
-/// The events; two planted bugs: those of some revisions are dropped, or come in another order.
-fn with_planted_bugs(revision: Revision, events: Arc<[Event]>) -> Arc<[Event]> {
-    if revision.0.is_multiple_of(64) && !events.is_empty() && mutant::acts("drop-event") {
-        return Arc::default();
-    }
-    if events.len() > 1 && mutant::acts("swap-events") {
-        return events.iter().rev().cloned().collect();
-    }
-    events
 }
 
 /// The key that an event concerns, if it concerns one.

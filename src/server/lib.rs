@@ -48,7 +48,7 @@ pub mod transport;
 pub mod watch;
 pub mod worker_list;
 
-pub use remuda_daemon::{failpoint, mutant};
+pub use remuda_daemon::failpoint;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};

@@ -19,7 +19,6 @@ use crate::hub::Hub;
 use crate::liveness::Liveness;
 use crate::metrics::Metrics;
 use crate::minutes::Minutes;
-use crate::mutant;
 use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
 use crate::propose::{Committed, ProposeError, Proposed};
@@ -166,7 +165,7 @@ impl Replica {
     ) -> Result<ReadPoint, Failure> {
         let options = options.copied().unwrap_or_default();
         let stale = options.consistency() == v1::Consistency::Stale;
-        if !stale && !mutant::acts("read-without-index") {
+        if !stale {
             self.node.read_index(deadline).await?;
         }
         self.node.wait_applied(Revision(options.min_revision), deadline).await?;
@@ -183,8 +182,7 @@ impl Replica {
     /// The caller has no account any more: what was read may be newer than the state by which it was let in.
     pub fn read_header(&self, point: ReadPoint, shown: Revision) -> Result<v1::ResponseHeader, Failure> {
         access::check(&self.node, About::None)?;
-        let least = if mutant::acts("late-header") { Revision(0) } else { shown };
-        Ok(self.header(least.max(point.least), point.stale))
+        Ok(self.header(shown.max(point.least), point.stale))
     }
 
     /// The page that a list asks for: that of its token, or the first of a new list.

@@ -140,6 +140,7 @@ fn a_leaders_death_breaks_nothing() {
 }
 
 #[test]
+#[ignore = "it needs the executables of make bugs"]
 fn a_worker_that_is_given_to_two_is_found() {
     tried_to_destruction(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
         for replica in &mut cluster.replicas {

@@ -324,8 +324,12 @@ pub(super) fn shared() -> v1::PoolSpec {
 
 /// Whether an executable has failpoints. A release build does not even have the variable's name in it.
 pub(crate) fn has_failpoints(remuda: &Path) -> Result<bool> {
-    let mut grep = Command::new("grep");
-    let found = grep.args(["--quiet", "--text", "--fixed-strings", "REMUDA_FAILPOINTS"]).arg(remuda).status()?;
+    has_word(remuda, "REMUDA_FAILPOINTS")
+}
+
+/// Whether an executable has this word among its bytes.
+pub(crate) fn has_word(remuda: &Path, word: &str) -> Result<bool> {
+    let found = Command::new("grep").args(["--quiet", "--text", "--fixed-strings", word]).arg(remuda).status()?;
     Ok(found.success())
 }
 

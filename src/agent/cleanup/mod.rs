@@ -32,7 +32,7 @@ use crate::host::reach::Reach;
 use crate::processes::{Control, EVIDENCE_BYTES, StepError, Target, cut, duration_or, to_wire};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::roots::Templates;
-use crate::{failpoint, folders, health, mutant};
+use crate::{failpoint, folders, health};
 
 pub(crate) mod caches;
 mod files;
@@ -243,9 +243,6 @@ fn skipped(name: &str, failed: &str) -> StepResult {
 /// left something of it.
 fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
     let Some(last) = steps.last_mut() else { return false };
-    if mutant::acts("report-uncleaned") {
-        return false;
-    }
     let (roots, named) = (&target.roots, further(plan, target));
     let (coverage, wanted) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
     let control = Control::new(limits::STEP, cancel);

@@ -23,7 +23,7 @@ use crate::processes::{Control, Scope, StepError, Tally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::roots::Templates;
 use crate::supervisor::commands;
-use crate::{failpoint, folders, mutant, processes};
+use crate::{failpoint, folders, processes};
 
 /// Between two tries of a step.
 const BETWEEN_TRIES: Duration = Duration::from_millis(100);
@@ -207,9 +207,6 @@ impl BlockingStep {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
             _ => folders::allowed(&self.folders, roots)?,
         };
-        if mutant::acts("report-uncleaned") {
-            return Ok(());
-        }
         match self.kind {
             Kind::Stop => {
                 failpoint::hit("agent.clean.before_stop");

@@ -13,10 +13,9 @@ use std::sync::Arc;
 use crate::command::AcquireWorker;
 use crate::event::{Fact, WaiterEnd};
 use crate::frame::RequestMark;
-use crate::id::{PoolId, RequestId, Token, WaiterId, WorkerId};
+use crate::id::{RequestId, Token, WaiterId, WorkerId};
 use crate::limits;
-use crate::mutant::Mutant;
-use crate::outcome::{Grant, Outcome, PriorState};
+use crate::outcome::{Outcome, PriorState};
 use crate::pool::{PoolSpec, bounds};
 use crate::refusal::Refusal;
 use crate::request::{OutcomeRow, Record};
@@ -57,7 +56,6 @@ impl Entry<'_> {
         let held_back = self.held_back(acquire, count, place)?;
         let asker = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
         let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, asker, &spec) };
-        let free = free.filter(|_| !self.moment.revision.0.is_multiple_of(32) || !self.state.acts(Mutant::FalseEmpty));
         if let Some(workers) = free {
             // The answer to a request with many leases is kept for a time, not until they are renewed.
             let mark = mark.filter(|_| count == 1);
@@ -70,9 +68,6 @@ impl Entry<'_> {
                 _ => Outcome::GrantedAll(grants.collect()),
             });
         }
-        if let Some(grant) = (count == 1).then(|| self.held_by_another(&acquire.pool)).flatten() {
-            return Ok(Outcome::Granted(grant));
-        }
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
         self.judge_queue(acquire, &key)?;
@@ -82,15 +77,6 @@ impl Entry<'_> {
     /// The place of an acquire that comes now: behind all that have the same rank.
     fn place(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
-    }
-
-    /// Nothing; a planted bug: the first lease of another that there is.
-    fn held_by_another(&self, pool: &PoolId) -> Option<Grant> {
-        if !self.state.has(Mutant::GrantHeld) {
-            return None;
-        }
-        let held = self.state.workers().find(|worker| worker.id.pool == *pool && worker.lease().is_some())?;
-        self.state.grant(&held.id, held.lease()?.epoch).filter(|_| self.state.acts(Mutant::GrantHeld))
     }
 
     /// Refuses what may not wait.

@@ -5,7 +5,6 @@
 //! * A worker that is offered serves the first waiter that it fits, in the same entry.
 
 use crate::id::{Token, WorkerId};
-use crate::mutant::Mutant;
 use crate::outcome::Outcome;
 use crate::pool::Policy;
 use crate::refusal::Refusal;
@@ -37,7 +36,7 @@ impl Entry<'_> {
     pub(super) fn offer_if_open(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
-        if worker.cordon.is_some() && !self.state.acts(Mutant::OfferCordoned) {
+        if worker.cordon.is_some() {
             self.release_in_vain(id);
             return;
         }

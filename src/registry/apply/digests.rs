@@ -16,7 +16,6 @@ use crate::event::Fact;
 use crate::group::Mark;
 use crate::id::{ReplicaId, Revision};
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -30,9 +29,6 @@ use super::entry::Entry;
 /// dropped, and with it a dispute that it had with the others.
 pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     if state.feature_level() < limits::MEMBER_DIGESTS_LEVEL || state.group().voters == voters {
-        return;
-    }
-    if state.acts(Mutant::OldVoters) {
         return;
     }
     let marks: Vec<Revision> = state.marks.iter().map(|(mark, _)| *mark).collect();

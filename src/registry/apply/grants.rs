@@ -20,7 +20,6 @@ use crate::id::{JobId, PoolId, RequestId, SecretHash, Token, WaiterId, WorkerId}
 use crate::index::{PoolIndex, WaitQueue};
 use crate::lease::Lease;
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::Outcome;
 use crate::pool::{PoolSpec, bounds};
 use crate::refusal::Refusal;
@@ -71,14 +70,7 @@ impl Entry<'_> {
                 return Some(vec![self.state.shared_name(&id)]);
             }
         }
-        let any = Selector::default();
-        let ignored = !selector.requirements.is_empty() && self.state.acts(Mutant::IgnoreSelector);
-        let classes = self.state.fitting(pool, if ignored { &any } else { selector });
-        if count == 1 && self.state.acts(Mutant::OrderByReplica) {
-            let index = self.state.index.pools.get(pool)?;
-            let last = classes.iter().filter_map(|number| index.classes.get(number)?.free.last()).max()?;
-            return Some(vec![WorkerId { pool: pool.clone(), name: last.1.clone() }]);
-        }
+        let classes = self.state.fitting(pool, selector);
         self.state.free_in(pool, classes.iter(), place, count as usize)
     }
 

@@ -11,7 +11,6 @@ use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
 use crate::lease::{JobOutcome, Lease, Renewal};
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::{GrantedRenewal, Outcome};
 use crate::pool::bounds;
 use crate::refusal::{LeaseEnd, Refusal};
@@ -40,11 +39,6 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == *epoch && lease.secret == *secret);
         let Some(lease) = lease else {
-            if self.state.acts(Mutant::RenewEnded) {
-                let (granted, deadline) = (bounds::LEASE_TTL_MIN, self.now() + bounds::LEASE_TTL_MIN);
-                let (worker, epoch) = (id.clone(), *epoch);
-                return Ok(GrantedRenewal { worker, epoch, granted, deadline, agent_silent: false, drain_at: None });
-            }
             return Err(superseded(worker, *epoch, secret));
         };
         if lease.interrupted {
@@ -59,11 +53,11 @@ impl Entry<'_> {
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
         let (claims, agent_silent) = (!lease.claimed, worker.session.is_none());
         let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
-        let (now, kept) = (self.now(), !self.state.acts(Mutant::ForgetRenewal));
+        let now = self.now();
         self.state.change_worker(id, |worker| {
             if let WorkerState::Busy(lease) = &mut worker.state {
                 lease.ttl = ttl;
-                lease.deadline = if kept { granted } else { lease.deadline };
+                lease.deadline = granted;
                 lease.claimed = true;
                 lease.renewed_at = Some(now);
             }
@@ -90,7 +84,6 @@ impl Entry<'_> {
         let lease = worker.lease();
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
         let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
-        let held = held || (lease.is_some() && self.state.acts(Mutant::ReturnAnyEpoch));
         if !held {
             return Err(superseded(worker, epoch, secret));
         }

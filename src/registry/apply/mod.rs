@@ -47,11 +47,9 @@ use crate::event::Event;
 use crate::frame::{Frame, RequestMark};
 use crate::id::Revision;
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::time::LogTime;
 
 pub use digests::apply_membership;
 use entry::Entry;
@@ -112,13 +110,6 @@ fn advance(state: &mut State, term: u64, frame: &Frame) {
     if elected || (frame.gap && frame.term == term) {
         group.term = term;
         group.held_until = group.log_time + limits::GRACE;
-    }
-    if elected && state.acts(Mutant::LogTimeBack) {
-        let group = state.edit_group();
-        group.log_time = LogTime(group.log_time.0.saturating_sub(2_000));
-    }
-    if state.feature_level() > 0 && state.acts(Mutant::LevelByBuild) {
-        state.edit_group().feature_level = limits::FEATURE_LEVEL;
     }
 }
 

@@ -22,7 +22,6 @@ use crate::id::{
 };
 use crate::limits;
 use crate::lineage::Lineage;
-use crate::mutant::Mutant;
 use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::worker::{Worker, WorkerState};
@@ -62,13 +61,10 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     let Some(since) = new.wall_ms.checked_sub(newest) else {
         return Err(ClockBehind { by: Millis(newest - new.wall_ms) });
     };
-    let remembers = state.acts(Mutant::RestoreAnswers);
-    let later = if remembers { Millis(0) } else { Millis(since).plus(limits::RESTORED_TIME) };
+    let later = Millis(since).plus(limits::RESTORED_TIME);
     begin(state, new, since, later);
     state.age();
-    if !remembers {
-        forget_requests(state);
-    }
+    forget_requests(state);
     let (revision, term) = (state.revision, state.group().term);
     let mut entry = Entry::new(state, revision, term, new.wall_ms, 0);
     // It is there already where the cluster before was upgraded.
@@ -86,7 +82,7 @@ fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     let raised = |from: u64, by: u64, per_millisecond: u64| {
         from.saturating_add(by).saturating_add(since.saturating_mul(per_millisecond))
     };
-    let (last, reuses_tokens) = (new.revision.max(state.revision), state.acts(Mutant::RestoreTokens));
+    let last = new.revision.max(state.revision);
     let revision = Revision(raised(last.0, limits::RESTORED_REVISIONS, limits::REVISIONS_PER_MILLISECOND));
     state.revision = revision;
     let group = state.edit_group();
@@ -96,9 +92,7 @@ fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     group.wall_ms = new.wall_ms;
     group.term = raised(group.term.max(new.term), limits::RESTORED_TERMS, 1);
     let tokens_per_millisecond = 1 << limits::TOKENS_PER_MILLISECOND_BITS;
-    if !reuses_tokens {
-        group.next_token = raised(group.next_token, limits::RESTORED_TOKENS, tokens_per_millisecond);
-    }
+    group.next_token = raised(group.next_token, limits::RESTORED_TOKENS, tokens_per_millisecond);
     // The other replicas, with which this one may have disagreed, are gone.
     group.diverged = None;
     group.events_trimmed = revision;

@@ -14,7 +14,6 @@ use crate::event::Note;
 use crate::failure_policy::MissedThresholds;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::refusal::Refusal;
 use crate::selector::{Labels, share};
 use crate::worker::{Cause, RetiredReason, StateKind, Step, Worker, WorkerState};
@@ -240,7 +239,7 @@ impl Entry<'_> {
             self.note_worker(id, Note::AgentBack { epoch, session });
         }
         let superseded = presence.epoch != Some(epoch) && self.state.is_inherited(epoch);
-        if superseded && !self.state.acts(Mutant::RestoreTrustsLeases) {
+        if superseded {
             self.end_lease(id, Cause::Reconnected, LeaseEnding::default());
             return;
         }

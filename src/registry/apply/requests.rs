@@ -22,7 +22,6 @@ use crate::command::Command;
 use crate::frame::{Request, RequestMark};
 use crate::id::{RequestId, Token, WorkerId};
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::{Grant, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
 use crate::request::{OutcomeRow, Record};
@@ -150,9 +149,6 @@ impl Entry<'_> {
     }
 
     fn record(&mut self, mark: &RequestMark, result: &Result<Outcome, Refusal>) {
-        if self.state.acts(Mutant::ForgetOutcome) {
-            return;
-        }
         let record = match result {
             Ok(outcome) => record_of(outcome),
             Err(refusal) if mark.retry && !refusal.is_unrecorded() => {

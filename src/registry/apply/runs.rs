@@ -6,10 +6,8 @@
 
 use crate::command::RunProgress;
 use crate::event::Note;
-use crate::failure_policy::MissedThresholds;
 use crate::id::{ReceiptDigest, SessionId, Token, WorkerId};
 use crate::limits;
-use crate::mutant::Mutant;
 use crate::outcome::{Outcome, RunStatus};
 use crate::plan::{EncodedReceipt, ReceiptView};
 use crate::refusal::Refusal;
@@ -83,10 +81,7 @@ impl Entry<'_> {
             self.first = Some(first);
             return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
         }
-        let cleaning = match (open_run(worker, run), worker.cleaning()) {
-            (Err(_), Some(open)) if self.state.acts(Mutant::ReportAnyRun) => open,
-            (open, _) => open?,
-        };
+        let cleaning = open_run(worker, run)?;
         let whole = receipt;
         let receipt = receipt.view();
         judge_size(receipt)?;
@@ -94,9 +89,6 @@ impl Entry<'_> {
         let open = cleaning.clone();
         let Judgement { verdict, evidence, culprit, missed } = judge(receipt, self.criteria(worker, cleaning));
         let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
-        let believed = verdict != Verdict::Clean && self.state.acts(Mutant::BelieveReceipt);
-        let (verdict, missed) =
-            if believed { (Verdict::Clean, MissedThresholds::default()) } else { (verdict, missed) };
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {

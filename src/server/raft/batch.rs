@@ -40,7 +40,7 @@ use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
 use crate::propose::{Committed, ProposeError, Proposed};
-use crate::{failpoint, mutant};
+use crate::failpoint;
 
 mod groups;
 mod pipeline;
@@ -336,9 +336,6 @@ fn not_accepted(reason: &str) -> ProposeError {
 }
 
 fn unknown(reason: &str) -> ProposeError {
-    if mutant::acts("unknown-is-absent") {
-        return not_accepted(reason);
-    }
     ProposeError::Unknown { reason: reason.to_owned() }
 }
 

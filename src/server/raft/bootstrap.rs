@@ -31,7 +31,6 @@ use remuda_wire::raft::v1 as peer;
 
 use super::introduction::{Answers, Introduction};
 use super::types::{ASSIGNED_FROM, Member, ReplicaId};
-use crate::mutant;
 
 /// What a data folder has of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -132,7 +131,7 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
     let of_cluster = |id: &str| memory.cluster.is_empty() || memory.cluster == id;
     let answered = others(me, answers).filter(|(_, answer)| of_cluster(&answer.cluster_id));
     answered.filter_map(|(_, answer)| answer.standing.as_ref()).find_map(|standing| {
-        if !standing.is_member && !mutant::acts("removed-votes") {
+        if !standing.is_member {
             return Some(format!("replica {replica} is not a member of the cluster any more"));
         }
         // A later leader may have replaced entries that this one has heard of.

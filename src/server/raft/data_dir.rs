@@ -30,7 +30,6 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::unfinished::{Origin, PLACE, UnfinishedFolder, end_recovery, remove_unfinished};
-use crate::mutant;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
@@ -279,9 +278,7 @@ pub(super) fn find_foreign(root: &Path) -> Option<DataDirError> {
 
 /// That of a folder that is about to be made.
 fn new_identity(configured: Option<ReplicaId>) -> Identity {
-    let replica = configured.unwrap_or(0);
-    let forgets = replica > 0 && mutant::acts("lost-keeps-id");
-    Identity { replica, store: StoreId(if forgets { replica.into() } else { uuid::Uuid::new_v4().as_u128() }) }
+    Identity { replica: configured.unwrap_or(0), store: StoreId(uuid::Uuid::new_v4().as_u128()) }
 }
 
 /// Makes the folder of an empty replica.

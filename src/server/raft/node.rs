@@ -40,7 +40,6 @@ use super::read::{ReadConfirmation, ReadIndex};
 use super::state::{Applied, Rows, Shared, SnapshotDir, checkpoint};
 use super::view::{Leadership, ReadError, RelaySink, Status, StopReason};
 use super::wall_clocks::{OddClocks, WallClocks};
-use crate::mutant;
 use crate::propose::{LeaderHint, ProposeError, Proposed, Proposer};
 use crate::transport::Transport;
 
@@ -431,8 +430,6 @@ impl Node {
         let term = self.inner.clock.leads_in().ok_or(ProposeError::NoLeader { hint: None })?;
         match self.read_blocking(|state| state.role_of(account, secret, self.log_time(state))) {
             Some((_, false)) => Ok(Some(term)),
-            // A planted bug: whoever was let in by the replica that asks may write, however far that is behind.
-            Some((_, true)) | None if mutant::acts("believe-follower") => Ok(Some(term)),
             // The replica that asked for it will know by the time of a retry.
             Some((_, true)) | None => {
                 Err(ProposeError::NotAccepted { reason: format!("account {account} was removed or has expired") })

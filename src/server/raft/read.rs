@@ -21,7 +21,6 @@ use super::Raft;
 use super::quorum::Answers;
 use super::types::term_of;
 use super::view::ReadError;
-use crate::mutant;
 
 /// Reads that may wait for one confirmation; more are refused.
 const READS_MAX: usize = 65_536;
@@ -80,9 +79,6 @@ async fn run(
 /// # Errors
 /// [`ReadError::NoLeader`] where it does not.
 pub async fn ask_quorum(raft: &Raft, answers: &Answers) -> ReadConfirmation {
-    if mutant::acts("read-without-quorum") {
-        return Ok((Revision(0), raft.as_leader().map_or(0, |leader| leader.term())));
-    }
     let (asked, no_leader) = (Instant::now(), ReadError::NoLeader { hint: None });
     let (revision, term) = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(linearizer) => {

@@ -15,7 +15,6 @@ use super::read_in;
 use crate::access;
 use crate::failure::Failure;
 use crate::method::method;
-use crate::mutant;
 use crate::replica::Replica;
 use crate::watch::events::{EventStream, WatchOptions};
 use crate::watch::past::{self, PastQuery};
@@ -101,7 +100,6 @@ impl EventService {
         access::check(&self.replica.node, (&parent).into())?;
         let until = if request.no_follow { Some(self.replica.node.read_index(deadline).await?) } else { None };
         let next = match request.start_revision {
-            0 if token && mutant::acts("repeat-revision") => floor,
             0 if token => Revision(floor.0 + 1),
             0 => Revision(now.0 + 1),
             start => Revision(start),

@@ -32,7 +32,7 @@ use super::seal::Sealer;
 use super::tail::Tail;
 use super::{open, row};
 use crate::raft::types::IoFlushed;
-use crate::{failpoint, mutant};
+use crate::failpoint;
 
 mod limits {
     /// Requests in one batch: far more than 64 clients submit during one sync, and the callbacks stay a short loop.
@@ -129,7 +129,7 @@ impl Writer {
         pass_before_write(&load);
         let written = self.write(number, batch);
         pass_after_write(&load);
-        let needs_sync = (load.needs_sync() || matches!(written, Written::Rows)) && !forgets_sync(&load);
+        let needs_sync = load.needs_sync() || matches!(written, Written::Rows);
         if needs_sync {
             self.sync(&written, &load);
             pass_after_sync(&load);
@@ -242,11 +242,6 @@ fn complete(load: Load) {
     if append {
         failpoint::hit("log.append.after_callbacks");
     }
-}
-
-/// Never; two planted bugs: appended entries, or votes, are acknowledged before they are on the disk.
-fn forgets_sync(load: &Load) -> bool {
-    if load.vote { mutant::acts("vote-before-sync") } else { mutant::acts("ack-before-sync") }
 }
 
 fn pass_before_write(load: &Load) {

@@ -20,7 +20,7 @@ use super::{Change, LogEnds, Progress, behind, plan};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
-use crate::{mutant, ticks};
+use crate::ticks;
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -189,15 +189,14 @@ impl Node {
             let answered = heard.get(id).copied().flatten().map(|at| TypeConfig::now() - at.into_inner());
             let has = matched.get(id).copied().flatten().map(|id| id.index);
             let is_me = *id == me;
-            let passes = is_me || mutant::acts("promote-blank");
             let silent_for = if is_me { Duration::ZERO } else { answered.unwrap_or(since) };
             let progress = Progress {
                 peer: self.parties().addresses().current(*id, member).peer,
                 answers: (is_me || answered.is_some()) && silent_for <= lately,
                 silent_for,
-                behind: if passes { 0 } else { behind(log, has) },
+                behind: if is_me { 0 } else { behind(log, has) },
                 was_in_step: last.in_step.contains(id),
-                caught_up: passes || last.last_log.is_some_and(|last_log| has >= Some(last_log)),
+                caught_up: is_me || last.last_log.is_some_and(|last_log| has >= Some(last_log)),
             };
             (*id, progress)
         });
@@ -256,9 +255,6 @@ impl Node {
 
     /// A number that no replica ever had. It follows from the index of an entry that is written for it.
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
-        if mutant::acts("reuse-id") {
-            return (ASSIGNED_FROM + 1..).find(|id| membership.get_node(id).is_none()).ok_or_else(String::new);
-        }
         loop {
             let deadline = Instant::now() + CHANGE_WITHIN;
             let mut written = self.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await;

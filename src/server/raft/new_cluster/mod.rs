@@ -35,7 +35,6 @@ use super::batch::wall_ms;
 use super::data_dir::{DataDirError, take_lock};
 use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
-use super::state::machine::plant;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
 use super::unfinished::{Origin, PLACE, UnfinishedFolder};
@@ -188,10 +187,7 @@ impl Predecessor {
             term: self.term,
             wall_ms: made_ms,
         };
-        plant(&mut self.state, replica.id);
         remuda_registry::renew(&mut self.state, &new)?;
-        // Once more, to say whether it has acted.
-        plant(&mut self.state, replica.id);
         let last = log_id(self.state.group().term, self.state.revision().0);
         let (peer, client) = (replica.peer.clone(), replica.client.clone());
         let member = Member { peer, client, store_id: self.folder.identity().store };

@@ -91,7 +91,6 @@ impl StateMachine {
                 if failpoint::fails("state.apply.corrupt") {
                     frame.requests.push(defect(self.shared.identity.replica));
                 }
-                plant(&mut hot, self.shared.identity.replica);
                 small = frame.requests.iter().all(|request| request.command.is_small());
                 let mut apply = || remuda_registry::apply(&mut hot, revision, term, &frame);
                 let mut applied = if small { apply() } else { run_blocking(apply) };
@@ -166,22 +165,6 @@ impl StateMachine {
         Ok(())
     }
 }
-
-/// For the chaos harness: the bug that the environment chose, if it is one of the registry's.
-#[cfg(debug_assertions)]
-pub(in crate::raft) fn plant(state: &mut remuda_registry::State, replica: u64) {
-    use crate::mutant;
-    let Some(name) = mutant::planted() else { return };
-    if let Some(bug) = remuda_registry::mutant::Mutant::named(name) {
-        state.plant(bug, replica);
-        if state.planted_acted() {
-            mutant::acted(name);
-        }
-    }
-}
-
-#[cfg(not(debug_assertions))]
-pub(in crate::raft) fn plant(_state: &mut remuda_registry::State, _replica: u64) {}
 
 /// For tests: makes a row that no other replica has, as a defect of apply would.
 fn defect(replica: u64) -> Request {
