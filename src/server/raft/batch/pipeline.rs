@@ -25,9 +25,6 @@ use crate::ticks;
 /// Frames of one term between openraft and their answers: one each that is being synced, replicated and applied, and one
 /// more so that none of these waits.
 pub(crate) const FRAMES_IN_FLIGHT_MAX: usize = 4;
-/// The next frame needs this part of the commands that are under way. With 1, there are two frames of about equal size under load;
-/// with 2 three, which are smaller.
-const PART: usize = 1;
 
 /// The places of frames under way. Each term has its own: openraft answers those of an earlier one in its own time, and a
 /// leader that is elected again must not wait for that.
@@ -102,7 +99,7 @@ impl Pipeline {
         if load.frames == FRAMES_IN_FLIGHT_MAX {
             return Err(usize::MAX);
         }
-        let needed = load.commands.min(FRAME_COMMANDS_MAX).div_ceil(PART);
+        let needed = load.commands.min(FRAME_COMMANDS_MAX);
         if commands < needed {
             return Err(needed - commands);
         }
