@@ -19,12 +19,12 @@ use imports::Imports;
 const ARROWS: [(&str, &[&str]); 13] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
-    ("remuda-tls", &[]),
-    ("remuda-client", &["remuda-tls", "remuda-wire"]),
+    ("remuda-transport", &[]),
+    ("remuda-client", &["remuda-transport", "remuda-wire"]),
     ("remuda-daemon", &[]),
     ("remuda-measure", &[]),
-    ("remuda-agent", &["remuda-client", "remuda-daemon", "remuda-tls", "remuda-wire"]),
-    ("remuda-server", &["remuda-daemon", "remuda-registry", "remuda-tls", "remuda-wire"]),
+    ("remuda-agent", &["remuda-client", "remuda-daemon", "remuda-transport", "remuda-wire"]),
+    ("remuda-server", &["remuda-daemon", "remuda-registry", "remuda-transport", "remuda-wire"]),
     (
         "remuda",
         &[
@@ -33,7 +33,7 @@ const ARROWS: [(&str, &[&str]); 13] = [
             "remuda-daemon",
             "remuda-measure",
             "remuda-server",
-            "remuda-tls",
+            "remuda-transport",
             "remuda-wire",
         ],
     ),

@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use futures_util::future::join_all;
 use remuda_client::{AccessToken, Client, ClientBuilder, transport_is_private};
 use remuda_daemon::parent;
-use remuda_tls::{CANCELLED_CALLS, Door, Fingerprint, Protocol, make};
+use remuda_transport::{CANCELLED_CALLS, Door, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
 use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
@@ -397,7 +397,7 @@ fn serve(
         .add_service(reflection().build_v1alpha()?)
         .add_service(OutputServiceServer::new(executions.clone()))
         .add_service(ExecutionServiceServer::new(executions))
-        .serve_with_incoming_shutdown(remuda_tls::incoming(listener, door), stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), stop.clone().cancelled_owned());
     tokio::spawn(async move {
         loop {
             // Without a session executions still go on; what is not ready is taking on new ones.

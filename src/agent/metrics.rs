@@ -21,7 +21,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use remuda_tls::Door;
+use remuda_transport::Door;
 use remuda_wire::v1;
 use tokio_util::sync::CancellationToken;
 

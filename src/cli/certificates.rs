@@ -6,7 +6,7 @@
 //! | `ca.key` | who makes certificates; none of the hosts |
 //! | `HOST.pem`, `HOST.key` | the replica on that host |
 //!
-//! Never here: what makes a certificate good (`remuda_tls`).
+//! Never here: what makes a certificate good (`remuda_transport`).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
-use remuda_tls::make::{self, Description, Pair, Validity};
+use remuda_transport::make::{self, Description, Pair, Validity};
 use remuda_wire::convert::timestamp;
 use serde_json::{Value, json};
 
@@ -191,7 +191,7 @@ fn millis(time: SystemTime) -> u64 {
 mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-    use remuda_tls::REPLICA_NAME;
+    use remuda_transport::REPLICA_NAME;
 
     use super::*;
 

@@ -18,7 +18,7 @@ use remuda_server::ServeError;
 use remuda_server::raft::StartError;
 use remuda_server::raft::data_dir::DataDirError;
 use remuda_server::raft::new_cluster::NewClusterError;
-use remuda_tls::TlsError;
+use remuda_transport::TlsError;
 use remuda_wire::reasons;
 use tonic::Code;
 

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use remuda_tls::Dialer;
+use remuda_transport::Dialer;
 use remuda_wire::token::AccessToken;
 
 use crate::client::Client;

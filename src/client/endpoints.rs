@@ -14,7 +14,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_tls::Dialer;
+use remuda_transport::Dialer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 

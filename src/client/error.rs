@@ -126,7 +126,7 @@ impl Error {
 
     /// Reads reason, outcome and details from a gRPC status.
     pub fn from_status(status: &Status) -> Self {
-        if let Some(why) = remuda_tls::misfit(status) {
+        if let Some(why) = remuda_transport::misfit(status) {
             return Self::own(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
         let details = status.get_error_details();

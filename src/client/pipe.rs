@@ -1,38 +1,22 @@
-//! Calls over one stream: they are sent in batches, and answers are matched to calls by tag.
+//! Streams of calls to replicas: one for each replica and access token. `remuda_transport::calls` batches the calls.
 //!
-//! Calls go into a queue. Whenever the transport can send, it takes the whole queue as one message, so that messages grow
-//! with the load. When the stream ends, all unanswered calls fail; their callers decide whether to send them again.
-//!
-//! A message of answers wakes many callers at once, and each may have its next call ready. But the transport's task is woken by
-//! the first of these calls, and runtimes have such a task run next: each call would be a message, which costs both sides many
-//! times as much as a call. So where many share the stream the transport lets all tasks that can run have their turn first. No
-//! timer holds anything back, and a few callers never wait.
-//!
-//! ```text
-//!   call ──tag──> queue ──all that has gathered──> message ──> replica
-//!     ^                                                          │
-//!     └───────── by tag ──────── answers <─── messages <─────────┘
-//! ```
-//!
-//! Invariants
-//! * Every call ends once: with its answer, its error, or the end of the stream.
-//!
-//! A replica of an earlier version knows no streams. The first call to it fails with UNAVAILABLE; after that [`Pipes::to`]
-//! returns no stream.
+//! When a stream ends, all unanswered calls fail; their callers decide whether to send them again. A replica of an earlier version
+//! knows no streams. The first call to it fails with UNAVAILABLE; after that [`Pipes::to`] returns no stream.
 //!
 //! Never here: what a call means; trying again.
 
-use std::collections::{HashMap, VecDeque};
-use std::pin::{Pin, pin};
+use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use prost::Message;
+pub use remuda_transport::calls::Standing;
+use remuda_transport::calls::{Batches, CallStream, Rules, Unanswered};
 use remuda_wire::v1::{CallFailure, ResponseHeader};
-use tokio::sync::oneshot;
-use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
@@ -46,7 +30,7 @@ pub mod limits {
     /// Calls in one message, as the API has it.
     pub const CALLS: usize = 1_024;
     /// Bytes of calls at which a message is full: a quarter of what a replica takes.
-    pub const MESSAGE_BYTES: usize = 1 << 20;
+    pub const MESSAGE_BYTES: usize = remuda_transport::calls::MESSAGE_BYTES;
     /// Bytes of one call: what a replica takes as one message, less what stands around it.
     pub const CALL_BYTES: usize = (4 << 20) - (64 << 10);
     /// Bytes of one message with answers: a replica sends a quarter of what gRPC takes by default, or one large answer more.
@@ -127,61 +111,27 @@ impl<C: Calls> Pipes<C> {
     }
 }
 
-/// How a stream stands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// Calls can be made.
-    Open,
-    /// It is over.
-    Ended,
-    /// There never was one: the replica knows none.
-    Unserved,
-}
-
 /// One stream to one replica. After this is dropped it ends with its last answer.
-pub struct Pipe<C: Calls>(Arc<Mutex<Shared<C>>>);
-
-struct Shared<C: Calls> {
-    /// Calls that wait for an answer, by tag.
-    callers: HashMap<u64, oneshot::Sender<Result<C::Answer, Status>>>,
-    /// Calls that are not sent yet, with their tags and sizes.
-    queue: VecDeque<(u64, C::Call, usize)>,
-    last_tag: u64,
-    /// Woken when there is something to send.
-    sends: Option<Waker>,
-    /// Others have had their turn since the queue was empty.
-    gathered: bool,
-    /// There will be no more calls.
-    closed: bool,
-    /// How the stream ended.
-    ended: Option<Status>,
-    standing: Standing,
-}
+pub struct Pipe<C: Calls>(CallStream<C::Call, Result<C::Answer, Status>>);
 
 /// The calls of a stream on their way: the transport takes a message when it can send one.
-pub struct Outgoing<C: Calls>(Arc<Mutex<Shared<C>>>);
+pub struct Outgoing<C: Calls>(Batches<C::Call, Result<C::Answer, Status>>);
 
 impl<C: Calls> Pipe<C> {
     /// Opens a stream on `channel`, with the access token of the present task's calls. `hear` is called with the header of each
     /// message of answers. Needs a tokio runtime.
     pub fn open(channel: Channel, hear: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
-        let shared = Arc::new(Mutex::new(Shared {
-            callers: HashMap::new(),
-            queue: VecDeque::new(),
-            last_tag: 0,
-            sends: None,
-            gathered: false,
-            closed: false,
-            ended: None,
-            standing: Standing::Open,
-        }));
-        // Made here: a runtime that ends at once drops the task before it has begun.
-        let end = End {
-            shared: Arc::clone(&shared),
-            status: Status::unavailable("the runtime that carried the stream was shut down"),
-        };
-        tokio::spawn(carrying(present(), carry(channel, end, hear)));
-        Self(shared)
+        let rules = Rules { calls: limits::CALLS, crowd: limits::CROWD, idle: None };
+        Self(CallStream::open(rules, |batches| {
+            carrying(present(), async move {
+                let messages = C::open(channel, Outgoing(batches)).await?.into_inner();
+                Ok(messages.map(move |message| {
+                    let (header, answers) = C::told(message?);
+                    hear(&header);
+                    Ok(answers)
+                }))
+            })
+        }))
     }
 
     /// Sends the call that `call` makes for a tag, and waits for its answer.
@@ -189,168 +139,38 @@ impl<C: Calls> Pipe<C> {
     /// # Errors
     /// Why the call failed, or how the stream ended.
     pub async fn call(&self, call: impl FnOnce(u64) -> C::Call) -> Result<C::Answer, Status> {
-        let answer = self.0.lock().enqueue(call)?;
-        let ended = |_| Status::unavailable("the stream ended");
-        answer.await.map_err(ended)?
+        let answer = self.0.send(|tag| with_size(call(tag)))?;
+        match answer.await.map_err(|_| Status::unavailable("the stream ended"))? {
+            Ok(answer) => answer,
+            // Another attempt mends it.
+            Err(Unanswered::Unserved) => Err(Status::unavailable("this replica does not support streams")),
+            Err(Unanswered::Unsent(status) | Unanswered::Lost(status)) => Err(status),
+        }
     }
 
     /// How it stands.
     pub fn standing(&self) -> Standing {
-        self.0.lock().standing
+        self.0.standing()
     }
 }
 
-impl<C: Calls> Drop for Pipe<C> {
-    fn drop(&mut self) {
-        let mut shared = self.0.lock();
-        shared.closed = true;
-        shared.wake();
+/// Refuses a call that would end the stream for all.
+fn with_size<M: Message>(call: M) -> Result<(M, usize), Status> {
+    let size = call.encoded_len();
+    if size > limits::CALL_BYTES {
+        let message = format!("the call has {size} bytes; at most {} are allowed", limits::CALL_BYTES);
+        let mut refused = Status::out_of_range(message);
+        refused.set_source(Arc::new(Unsent));
+        return Err(refused);
     }
-}
-
-impl<C: Calls> Shared<C> {
-    fn enqueue(
-        &mut self,
-        call: impl FnOnce(u64) -> C::Call,
-    ) -> Result<oneshot::Receiver<Result<C::Answer, Status>>, Status> {
-        if let Some(ended) = &self.ended {
-            return Err(ended.clone());
-        }
-        self.last_tag += 1;
-        let call = call(self.last_tag);
-        let size = call.encoded_len();
-        if size > limits::CALL_BYTES {
-            let message = format!("the call has {size} bytes; at most {} are allowed", limits::CALL_BYTES);
-            let mut refused = Status::out_of_range(message);
-            refused.set_source(Arc::new(Unsent));
-            return Err(refused);
-        }
-        let (caller, answer) = oneshot::channel();
-        self.callers.insert(self.last_tag, caller);
-        self.queue.push_back((self.last_tag, call, size));
-        self.wake();
-        Ok(answer)
-    }
-
-    fn wake(&mut self) {
-        if let Some(waker) = self.sends.take() {
-            waker.wake();
-        }
-    }
-
-    /// Whether the next message should wait until others have had their turn: once for all that is in the queue.
-    fn lets_others_call(&mut self) -> bool {
-        let waits = !self.gathered && !self.queue.is_empty() && self.callers.len() >= limits::CROWD;
-        self.gathered |= waits;
-        waits
-    }
-
-    /// What goes into the next message: all that has gathered, as far as it fits. Calls whose callers have given up are left
-    /// out: where a replica is slow to take calls, their repetitions would crowd it the more.
-    fn next_message(&mut self) -> Vec<C::Call> {
-        let (mut calls, mut bytes) = (Vec::new(), 0);
-        while calls.len() < limits::CALLS
-            && let Some((tag, call, size)) = self.queue.pop_front()
-        {
-            if self.callers.get(&tag).is_none_or(oneshot::Sender::is_closed) {
-                self.callers.remove(&tag);
-            } else if calls.is_empty() || bytes + size <= limits::MESSAGE_BYTES {
-                bytes += size;
-                calls.push(call);
-            } else {
-                self.queue.push_front((tag, call, size));
-                break;
-            }
-        }
-        calls
-    }
+    Ok((call, size))
 }
 
 impl<C: Calls> Stream for Outgoing<C> {
     type Item = C::Asked;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<C::Asked>> {
-        let mut shared = self.0.lock();
-        if shared.lets_others_call() {
-            drop(shared);
-            // It has this task woken after all that can run.
-            let _ = pin!(tokio::task::yield_now()).poll(cx);
-            return Poll::Pending;
-        }
-        let calls = shared.next_message();
-        if !calls.is_empty() {
-            drop(shared);
-            return Poll::Ready(Some(C::asked(calls)));
-        }
-        shared.gathered = false;
-        if shared.closed || shared.ended.is_some() {
-            return Poll::Ready(None);
-        }
-        shared.sends = Some(cx.waker().clone());
-        Poll::Pending
-    }
-}
-
-/// Hands out answers until the stream ends. Calls that are still open then fail with the reason of the end.
-async fn carry<C: Calls>(channel: Channel, mut end: End<C>, hear: Box<dyn Fn(&ResponseHeader) + Send>) {
-    end.status = match C::open(channel, Outgoing(Arc::clone(&end.shared))).await {
-        Ok(response) => hand_out(response.into_inner(), &end.shared, hear).await,
-        Err(status) => status,
-    };
-}
-
-/// Ends a stream when it is dropped, which also happens when the runtime ends that carries it.
-struct End<C: Calls> {
-    shared: Arc<Mutex<Shared<C>>>,
-    status: Status,
-}
-
-impl<C: Calls> Drop for End<C> {
-    fn drop(&mut self) {
-        let unserved = self.status.code() == Code::Unimplemented;
-        if unserved {
-            // Another attempt mends it.
-            self.status = Status::unavailable("this replica does not support streams");
-        }
-        let callers = {
-            let mut shared = self.shared.lock();
-            shared.standing = if unserved { Standing::Unserved } else { Standing::Ended };
-            shared.ended = Some(self.status.clone());
-            shared.queue.clear();
-            shared.wake();
-            std::mem::take(&mut shared.callers)
-        };
-        for caller in callers.into_values() {
-            // A caller may have given up.
-            let _ = caller.send(Err(self.status.clone()));
-        }
-    }
-}
-
-/// Hands out answers; how the stream ended.
-async fn hand_out<C: Calls>(
-    mut stream: Streaming<C::Told>,
-    shared: &Mutex<Shared<C>>,
-    hear: Box<dyn Fn(&ResponseHeader) + Send>,
-) -> Status {
-    let mut answered = Vec::new();
-    loop {
-        let message = match stream.message().await {
-            Ok(Some(message)) => message,
-            Ok(None) => return Status::unavailable("the replica ended the stream"),
-            Err(status) => return status,
-        };
-        let (header, answers) = C::told(message);
-        hear(&header);
-        {
-            let mut shared = shared.lock();
-            let callers = answers.into_iter().map(|(tag, answer)| (shared.callers.remove(&tag), answer));
-            answered.extend(callers);
-        }
-        for (caller, answer) in answered.drain(..) {
-            // As above.
-            let _ = caller.map(|caller| caller.send(answer));
-        }
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<C::Asked>> {
+        Pin::new(&mut self.0).poll_next(cx).map(|calls| calls.map(C::asked))
     }
 }
 

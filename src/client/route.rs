@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use remuda_tls::Dialer;
+use remuda_transport::Dialer;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::error::Error;
@@ -67,7 +67,7 @@ impl Route {
         if self.is_socket {
             return self.endpoint.connect_lazy();
         }
-        remuda_tls::connect(&self.endpoint, self.dialer.as_ref(), limits::CONNECT)
+        remuda_transport::connect(&self.endpoint, self.dialer.as_ref(), limits::CONNECT)
     }
 }
 

@@ -21,7 +21,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_daemon::escape;
 use remuda_registry::Revision;
 use remuda_registry::limits::DIGEST_MARK_REVISIONS;
-use remuda_tls::{Connection, Door};
+use remuda_transport::{Connection, Door};
 use remuda_wire::json::to_json;
 use remuda_wire::reasons;
 use serde::Deserialize;
@@ -57,7 +57,7 @@ pub struct Admin {
 
 /// Serves these pages and `more` until the process ends or the replica is closed.
 pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: Router) {
-    let port = Port(remuda_tls::incoming(listener, door).boxed());
+    let port = Port(remuda_transport::incoming(listener, door).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -245,8 +245,8 @@ async fn next_line(entries: Option<LogStream>) -> Option<(Result<String, Infalli
 mod tests {
     use std::process::Command;
 
-    use remuda_tls::make::{self, Validity};
-    use remuda_tls::{Protocol, REPLICA_NAME};
+    use remuda_transport::make::{self, Validity};
+    use remuda_transport::{Protocol, REPLICA_NAME};
 
     use super::*;
     use crate::hub::Hub;

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_tls::ReplicaFiles;
+use remuda_transport::ReplicaFiles;
 use serde::{Deserialize, Deserializer};
 
 mod keys;

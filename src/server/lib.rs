@@ -55,7 +55,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use remuda_registry::{Millis, ReplicaId};
-use remuda_tls::{Dialer, TlsError};
+use remuda_transport::{Dialer, TlsError};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, watch as signal};
 use tokio::task::JoinHandle;

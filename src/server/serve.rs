@@ -18,7 +18,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
-use remuda_tls::{CANCELLED_CALLS, Connection, Door, JointTasks, JointWrites};
+use remuda_transport::{CANCELLED_CALLS, CoalescedWrites, Connection, Door, JointTasks};
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;
@@ -193,7 +193,8 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             };
             let Some(connection) = taken else { return };
             let caller = party.clone();
-            let connection = TokioIo::new(JointWrites::new(connection, move || caller.open_calls() >= limits::CROWD));
+            let connection =
+                TokioIo::new(CoalescedWrites::new(connection, move || caller.open_calls() >= limits::CROWD));
             let served = builder.serve_connection(connection, service).into_owned();
             let ended = tokio::select! {
                 ended = watcher.watch(served) => ended,

@@ -16,8 +16,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use remuda_tls::make::{Validity, accepted};
-use remuda_tls::{Dialer, Door, Protocol, TlsError};
+use remuda_transport::make::{Validity, accepted};
+use remuda_transport::{Dialer, Door, Protocol, TlsError};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
@@ -145,8 +145,8 @@ mod tests {
     use std::time::Instant;
 
     use remuda_daemon::settings::Sources;
-    use remuda_tls::REPLICA_NAME;
-    use remuda_tls::make::{self, Pair};
+    use remuda_transport::REPLICA_NAME;
+    use remuda_transport::make::{self, Pair};
 
     use super::*;
 

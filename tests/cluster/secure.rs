@@ -2,7 +2,7 @@
 //!
 //! The certificates are made on the command line, as operators make them.
 //!
-//! Never here: what is wrong with a certificate (the tests of `remuda-tls`).
+//! Never here: what is wrong with a certificate (the tests of `remuda-transport`).
 
 use std::cell::Cell;
 use std::fs;

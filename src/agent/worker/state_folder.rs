@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{self, AtomicFile, Durability};
 use remuda_daemon::files;
-use remuda_tls::make;
+use remuda_transport::make;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use remuda_tls::{REPLICA_NAME, is_replica_name};
+use remuda_transport::{REPLICA_NAME, is_replica_name};
 
 use crate::values;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use remuda_tls::REPLICA_NAME;
+use remuda_transport::REPLICA_NAME;
 
 use super::POOL;
 use super::ports::Ports;

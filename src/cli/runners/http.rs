@@ -140,7 +140,7 @@ impl Http {
         url.set_query(None);
         url.set_fragment(None);
         // Only the first call has an effect.
-        let _ = rustls::crypto::CryptoProvider::clone(&remuda_tls::provider()).install_default();
+        let _ = rustls::crypto::CryptoProvider::clone(&remuda_transport::provider()).install_default();
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())

@@ -4,7 +4,7 @@
 //! * Each field of [`ServerConfig`](super::ServerConfig) has exactly one row here.
 
 use remuda_daemon::settings::{Form, Key, Schema};
-use remuda_tls::{REPLICA_NAME, is_replica_name};
+use remuda_transport::{REPLICA_NAME, is_replica_name};
 
 use super::{endpoint, is_host, member_list};
 

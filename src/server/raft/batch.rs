@@ -39,8 +39,8 @@ use super::Raft;
 use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
-use crate::propose::{Committed, ProposeError, Proposed};
 use crate::failpoint;
+use crate::propose::{Committed, ProposeError, Proposed};
 
 mod groups;
 mod pipeline;

@@ -10,13 +10,13 @@ use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::{Frame, LogTime, ReplicaId, Request, Revision};
+use remuda_transport::calls::Unanswered;
 use remuda_wire::raft::v1 as peer;
 use tonic::{Code, Status};
 
 use super::batch::wall_ms;
 use super::net::answer;
 use super::net::channel::{MESSAGE_BYTES_MAX, PeerClient, Purpose};
-use super::net::proposals::Unanswered;
 use super::node::Node;
 use super::read::ReadConfirmation;
 use super::types::Member;
@@ -90,14 +90,18 @@ impl Node {
         let (id, term) = (leader.id.0, leader.term);
         let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.reach(id)).map_err(not_reached)?;
         let answered = match answer {
-            Some(answer) => answer.await.unwrap_or_else(|_| Err(Unanswered::Lost("it is gone".to_owned()))),
+            Some(answer) => {
+                answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("it is gone"))))
+            }
             None => Err(Unanswered::Unserved),
         };
         match answered {
             Ok(answer) if answer.refused.is_empty() => return Ok(answer.answers),
             Ok(answer) => return Err(ProposeError::NotAccepted { reason: answer.refused }),
-            Err(Unanswered::Unsent) => return Err(ProposeError::NoLeader { hint: Some(leader) }),
-            Err(Unanswered::Lost(why)) => return Err(unknown(&format!("the stream to the leader ended: {why}"))),
+            Err(Unanswered::Unsent(_)) => return Err(ProposeError::NoLeader { hint: Some(leader) }),
+            Err(Unanswered::Lost(why)) => {
+                return Err(unknown(&format!("the stream to the leader ended: {}", why.message())));
+            }
             Err(Unanswered::Unserved) => {}
         }
         let (mut client, caller) = self.reach(id).map_err(not_reached)?;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use openraft::Config;
-use remuda_tls::{CANCELLED_CALLS, Door};
+use remuda_transport::{CANCELLED_CALLS, Door};
 use remuda_wire::raft::v1::peer_service_server::PeerServiceServer;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -334,7 +334,7 @@ pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, m
         .http2_keepalive_interval(Some(PING_EVERY))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)
-        .serve_with_incoming_shutdown(remuda_tls::incoming(listener, door), async move {
+        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), async move {
             stopping.recv().await;
         });
     // Raft has stopped by then, and every append stream with it, so connections end quickly.

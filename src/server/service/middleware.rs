@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame};
 use remuda_daemon::catch_panic::{CatchPanic, catch_panic};
-use remuda_tls::own_task;
+use remuda_transport::own_task;
 use remuda_wire::reasons;
 use remuda_wire::token::HEADER;
 use tonic::body::Body;
@@ -178,7 +178,7 @@ where
 }
 
 /// Has a call that may take long run as a task of its own. The others of a connection take turns in one task
-/// ([`remuda_tls::JointTasks`]), which a search through a million workers would hold up.
+/// ([`remuda_transport::JointTasks`]), which a search through a million workers would hold up.
 async fn take_place(path: &str) {
     if !is_short(path) {
         own_task().await;
@@ -341,7 +341,7 @@ impl HttpBody for MeteredBody {
 #[cfg(test)]
 mod tests {
     use hyper::rt::Executor as _;
-    use remuda_tls::JointTasks;
+    use remuda_transport::JointTasks;
     use tokio::sync::oneshot;
     use tokio::task;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use remuda_client::wire::v1::{self, cluster_service_server as cluster, event_service_server as event};
 use remuda_client::wire::v1::{lease_service_server as lease, pool_service_server as pool};
-use remuda_tls::{Door, incoming};
+use remuda_transport::{Door, incoming};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;

@@ -7,8 +7,8 @@ use remuda_client::wire::execution_endpoint::ExecutionEndpoint;
 use remuda_client::wire::v1;
 use remuda_client::wire::v1::cluster_service_client::ClusterServiceClient;
 use remuda_client::{Client, Outcome, endpoints, reason};
-use remuda_tls::make::{self, Validity};
-use remuda_tls::{Door, Protocol, REPLICA_NAME};
+use remuda_transport::make::{self, Validity};
+use remuda_transport::{Door, Protocol, REPLICA_NAME};
 use tempfile::TempDir;
 
 use crate::fake::{Replica, header};

@@ -31,8 +31,8 @@ use super::queue::{Done, PendingWrites, Queue, Request};
 use super::seal::Sealer;
 use super::tail::Tail;
 use super::{open, row};
-use crate::raft::types::IoFlushed;
 use crate::failpoint;
+use crate::raft::types::IoFlushed;
 
 mod limits {
     /// Requests in one batch: far more than 64 clients submit during one sync, and the callbacks stay a short loop.

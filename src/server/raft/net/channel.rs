@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use remuda_tls::{Dialer, JointTasks};
+use remuda_transport::{Dialer, JointTasks};
 use remuda_wire::raft::v1::peer_service_client::PeerServiceClient;
 use tonic::transport::{Channel, Endpoint};
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use remuda_tls::misfit;
+use remuda_transport::misfit;
 use remuda_wire::raft::v1 as peer;
 use tonic::Response;
 

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
 use remuda_registry::{ClockBehind, ClusterId, NewCluster, Revision, State};
-use remuda_tls::Dialer;
+use remuda_transport::Dialer;
 
 use super::batch::wall_ms;
 use super::data_dir::{DataDirError, take_lock};

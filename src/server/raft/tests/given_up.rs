@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use remuda_tls::Door;
+use remuda_transport::Door;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use remuda_registry::{Command, ReplicaId};
-use remuda_tls::Door;
+use remuda_transport::Door;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 

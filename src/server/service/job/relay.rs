@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use remuda_tls::Dialer;
+use remuda_transport::Dialer;
 use remuda_wire::agent::v1::ListCommandsRequest;
 use remuda_wire::agent::v1::output_service_client::OutputServiceClient;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
@@ -57,7 +57,7 @@ pub(super) async fn read(
 fn connect(endpoint: &str) -> Option<Channel> {
     let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    Some(remuda_tls::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
+    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
 }
 
 /// What the agent has said, if it has.

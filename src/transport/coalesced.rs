@@ -1,4 +1,4 @@
-//! A connection on which what belongs together leaves in one write.
+//! Write coalescing: the frames of a connection are buffered, and flushed together.
 //!
 //! An HTTP/2 library writes whatever there is as soon as there is something. So a request is two writes, and two packets: its
 //! head, and then its message, which has to wait until the head was taken. The answer to an acquire is two, too: each large frame
@@ -23,8 +23,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Bytes that are kept until they are flushed, or one frame more.
 const KEPT: usize = 64 << 10;
 
-/// A connection that writes jointly; see the file.
-pub struct JointWrites<T, F> {
+/// A connection whose writes are coalesced.
+pub struct CoalescedWrites<T, F> {
     io: T,
     /// Whether more may follow at once.
     gathers: F,
@@ -51,7 +51,7 @@ impl Wake for Turn {
     }
 }
 
-impl<T: AsyncWrite + Unpin, F> JointWrites<T, F> {
+impl<T: AsyncWrite + Unpin, F> CoalescedWrites<T, F> {
     /// Around `io`. `gathers` says whether more may follow at once of what is to be written.
     pub fn new(io: T, gathers: F) -> Self {
         Self { io, gathers, kept: Vec::new(), written: 0, turn: None }
@@ -70,13 +70,13 @@ impl<T: AsyncWrite + Unpin, F> JointWrites<T, F> {
     }
 }
 
-impl<T: AsyncRead + Unpin, F: Unpin> AsyncRead for JointWrites<T, F> {
+impl<T: AsyncRead + Unpin, F: Unpin> AsyncRead for CoalescedWrites<T, F> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }
 
-impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for JointWrites<T, F> {
+impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for CoalescedWrites<T, F> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         if self.kept.len() >= KEPT {
             ready!(self.poll_kept(cx))?;
@@ -137,7 +137,7 @@ mod tests {
     }
 
     /// Writes this, and flushes; whether that was done at once.
-    fn write<F: Fn() -> bool + Unpin>(connection: &mut JointWrites<Writes, F>, parts: &[&[u8]]) -> bool {
+    fn write<F: Fn() -> bool + Unpin>(connection: &mut CoalescedWrites<Writes, F>, parts: &[&[u8]]) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         for part in parts {
             let written = Pin::new(&mut *connection).poll_write(&mut cx, part);
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn what_is_flushed_is_one_write() {
-        let mut connection = JointWrites::new(Writes::default(), || false);
+        let mut connection = CoalescedWrites::new(Writes::default(), || false);
         for _ in 0..2 {
             assert!(write(&mut connection, &[b"ab", b"cd"]));
         }
@@ -159,7 +159,7 @@ mod tests {
 
     #[tokio::test]
     async fn where_more_may_follow_a_flush_waits_until_all_others_have_run() {
-        let mut connection = JointWrites::new(Writes::default(), || true);
+        let mut connection = CoalescedWrites::new(Writes::default(), || true);
         for _ in 0..2 {
             assert!(!write(&mut connection, &[b"a"]), "others may have something to write, too");
             assert!(!write(&mut connection, &[b"b"]), "each of them has the connection flushed");

@@ -30,10 +30,10 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
+use crate::coalesced::CoalescedWrites;
 use crate::content::Content;
 use crate::files::{Files, cas};
 use crate::joint_tasks::JointTasks;
-use crate::joint_writes::JointWrites;
 use crate::listen::{Connection, Trust};
 use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
@@ -155,7 +155,7 @@ pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) ->
                 Some(dialer) => dialer.dial(uri, limit).await?,
                 None => reach(&uri, limit).await.map(Connection::plain)?,
             };
-            Ok::<_, DialError>(TokioIo::new(JointWrites::new(connection, || true)))
+            Ok::<_, DialError>(TokioIo::new(CoalescedWrites::new(connection, || true)))
         }
     }))
 }

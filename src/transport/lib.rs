@@ -1,10 +1,11 @@
-//! TLS for all of Remuda's connections: what certificates are read from, the ports that show them, and who is trusted.
+//! Remuda's connections: TLS, and how many small calls share a connection.
 //!
 //! ```text
 //!   files.rs ─ read, and read again when they change ─┬─> listen.rs  a port: TLS, plain text, or both
 //!                                                     └─> dial.rs    a connection: to whom a CA vouches for, or to one certificate
 //!   content.rs       the certificates and the key in a file: pem.rs finds them, forms.rs says what it is otherwise
-//!   joint_writes.rs  around a connection: fewer and larger writes
+//!   calls.rs         many calls over one stream
+//!   coalesced.rs     around a connection: fewer and larger writes
 //!   joint_tasks.rs   runs a connection and its calls as one task
 //!   make.rs          makes and describes certificates, with the feature `make`
 //! ```
@@ -21,12 +22,13 @@
 //!
 //! Never here: who may do what; settings.
 
+pub mod calls;
+mod coalesced;
 mod content;
 mod dial;
 mod files;
 mod forms;
 mod joint_tasks;
-mod joint_writes;
 mod listen;
 #[cfg(feature = "make")]
 pub mod make;
@@ -41,9 +43,9 @@ use std::sync::{Arc, LazyLock};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 
+pub use coalesced::CoalescedWrites;
 pub use dial::{DialError, Dialer, connect, misfit};
 pub use joint_tasks::{JointTasks, own_task};
-pub use joint_writes::JointWrites;
 pub use listen::{CANCELLED_CALLS, Connection, Door, Protocol, incoming};
 
 /// The name that the certificates of all replicas of a cluster have, unless its settings say another.
