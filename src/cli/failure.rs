@@ -279,6 +279,9 @@ fn hint(error: &Error) -> Option<&'static str> {
     if error.is(reason::NO_AVAILABLE_WORKER) {
         return Some("`remuda jobs` shows who has the workers and who waits; --wait says for how long to wait");
     }
+    if error.is(reasons::REQUEST_CANCELLED.name) {
+        return Some("nothing has run; repeat the command to wait again");
+    }
     if error.is(reasons::STALE_LEASE.name) && crate::terminal::shows_notes() {
         return Some("the lease has ended, and the worker was cleaned. Lease one again; --ttl says for how long");
     }

@@ -366,7 +366,7 @@ fn say_what_stays(lease: &Lease, files: &Files, keeps_output: bool) {
             "warning: the host of {} keeps neither output nor files of ended jobs; only the status will be known",
             lease.worker()
         )),
-        (true, true) => tell(lease, &format!("`remuda logs -f {job}` shows it. Without --fetch its files go")),
+        (true, true) => tell(lease, &format!("`remuda logs -f {job}` shows it. No files are kept: see --fetch")),
         (true, false) => tell(lease, &format!("`remuda logs -f {job}` shows it, `remuda fetch` its files")),
     }
 }

@@ -106,8 +106,9 @@ fn a_job_is_entered_and_stopped_by_its_name() -> Result<()> {
         (
             "one that waits (cedadev/nlds#158)",
             "remuda run --job queued --selector no=such -- true 2> said & when 'remuda jobs queued'
-            remuda logs queued; remuda stop queued; wait $!; echo $?; grep error said",
-            "error: queued waits for a worker of default: none has no=such\nqueued no longer waits.\n125\nerror: queued was stopped while it waited{}\n",
+            remuda logs queued; remuda stop queued; wait $!; echo $?; grep '^error\\|^hint' said",
+            "error: queued waits for a worker of default: none has no=such\nqueued no longer waits.\n125\nerror: queued was stopped while it waited{}\n\
+             hint: nothing has run; repeat the command to wait again\n",
         ),
         (
             "two of one name",

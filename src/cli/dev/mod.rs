@@ -170,6 +170,9 @@ async fn bring_up(args: &DevArgs, ports: &Ports, folder: &Path, children: &Arc<C
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, until).await?;
     let mut root = make_pool(&client, root::choose(args.root.as_deref(), folder), args.root.is_some(), until).await?;
+    if is_watched && root.is_ok() {
+        log::say("preparing fresh roots, which takes a while the first time; `--root off` starts without");
+    }
     root::share_templates(folder, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", folder.display())))?;
     for id in 1..=args.workers {
