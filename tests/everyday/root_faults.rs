@@ -67,6 +67,20 @@ fn the_same_with_roots_that_are_made_ahead() -> Result<()> {
 }
 
 #[test]
+fn an_agent_that_dies_while_caches_move_gives_others_nothing() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let places =
+        ["after_taken", "after_part_taken", "after_part_kept", "before_kept"].map(|at| format!("agent.cache.{at}"));
+    let lines = r#"as() { job "$1" --job-label job-key=$2 --job-label team=$3; }
+        look='find / ~ -xdev -name mine 2> /dev/null | sort -u | wc -l'; as 'mkdir -p ~/.npm; touch ~/.npm/mine' shop web
+        for place in $places; do
+            dies $place 'as true shop web'; echo $(as "$look" blog web; as "$look" shop data; as "$look" shop web)
+        done"#;
+    let lines = armed(&places.each_ref().map(String::as_str), lines);
+    host.shows(&[("another key, another team, and the owner", &lines, "0 0 1\n0 0 1\n0 0 1\n0 0 1\n0\n")])
+}
+
+#[test]
 fn an_agent_that_dies_over_a_template_makes_it_anew() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     let lines = r#"for place in $places; do

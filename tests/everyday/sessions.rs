@@ -46,6 +46,31 @@ fn from_a_project_to_a_result() -> Result<()> {
     ])
 }
 
+#[test]
+fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
+    let session = |how: &str, enter: &str| {
+        format!(
+            r#"echo 'echo begun; until [ -e go ]; do sleep 0.05; done; echo done; exit 3' > soak.sh
+            {how} 'remuda run . --detach --job soak -- sh soak.sh'; when 'remuda logs soak | grep begun'
+            remuda run --job pytest --wait 1m -- true 2> /dev/null & when 'remuda jobs | grep pytest.*waiting'
+            {how} 'remuda jobs' | head -n 3 | tr -s ' ' | cut -d ' ' -f 1-3; {how} 'remuda stop pytest'; wait
+            {how} 'remuda {enter} soak -- touch go' > /dev/null; {how} 'remuda logs -f soak; echo $?'"#
+        )
+    };
+    let listed = "JOB STATE WORKER\npytest waiting default\nsoak running default/w-1\npytest no longer waits.\n";
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
+        (
+            "at a terminal",
+            &session("typed", "shell"),
+            &format!(
+                "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: `remuda logs -f soak` shows it{{}}\nsoak\n{listed}\
+                 $ sh soak.sh\nbegun\ndone\nremuda: soak failed with status 3 after {{}}\n3\n"
+            ),
+        ),
+        ("in a pipe", &format!("remuda run --wait-clean -- true; {}", session("eval", "exec")), &format!("soak\n{listed}begun\ndone\n3\n")),
+    ])
+}
+
 /// Types a `run` that waits, and presses Ctrl-C once its line is there; prints that line.
 const WAITS: &str = r#"waits() {
         : > ../seen; (when 'grep waiting ../seen'; printf '\3') | raw "remuda run $1 -- echo ran" > ../seen
@@ -98,6 +123,17 @@ fn a_job_that_waits_says_what_for() -> Result<()> {
              error: pool gone not found: REMUDA_POOL names it; the cluster has b, default\n",
         ),
     ])
+}
+
+#[test]
+#[ignore = "it waits for a minute; make clusters has it"]
+fn a_job_that_waits_is_told_for_how_long() -> Result<()> {
+    let machine = Machine::with_dev(&["--workers", "1"])?;
+    for _ in 0..3 {
+        machine.ok("remuda run -- sleep 20")?;
+    }
+    let lines = format!("{WAITS}; remuda acquire --wait 1m > /dev/null 2>&1; waits | tail -n 1");
+    machine.shows(&[("after three jobs", &lines, "waiting for a worker of default: place 1, about {}0 s. 1 in use\n")])
 }
 
 #[test]
