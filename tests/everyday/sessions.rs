@@ -54,7 +54,7 @@ fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
             {how} 'remuda run . --detach --job soak -- sh soak.sh'; when 'remuda logs soak | grep begun'
             remuda run --job pytest --wait 1m -- true 2> /dev/null & when 'remuda jobs | grep pytest.*waiting'
             {how} 'remuda jobs' | head -n 3 | tr -s ' ' | cut -d ' ' -f 1-3; {how} 'remuda stop pytest'; wait
-            {how} 'remuda {enter} soak -- touch go' > /dev/null; {how} 'remuda logs -f soak; echo $?'"#
+            {how} 'remuda {enter} soak -- touch go' > /dev/null 2>&1; {how} 'remuda logs -f soak; echo $?'"#
         )
     };
     let listed = "JOB STATE WORKER\npytest waiting default\nsoak running default/w-1\npytest no longer waits.\n";
@@ -64,10 +64,11 @@ fn a_job_runs_overnight_and_is_looked_after() -> Result<()> {
             &session("typed", "shell"),
             &format!(
                 "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: `remuda logs -f soak` shows it{{}}\nsoak\n{listed}\
-                 $ sh soak.sh\nbegun\ndone\nremuda: soak failed with status 3 after {{}}\n3\n"
+                 $ sh soak.sh\nbegun\ndone\n$ touch go\nremuda: its output went only to its caller\n\
+                 remuda: soak failed with status 3 after {{}}\n3\n"
             ),
         ),
-        ("in a pipe", &format!("remuda run --wait-clean -- true; {}", session("eval", "exec")), &format!("soak\n{listed}begun\ndone\n3\n")),
+        ("in a pipe", &format!("remuda run --wait-clean -- true; {}", session("eval", "exec")), &format!("soak\n{listed}$ sh soak.sh\nbegun\ndone\n$ touch go\n3\n")),
     ])
 }
 
