@@ -155,7 +155,8 @@ impl Place {
             panic!("a report became {command:?}")
         };
         // What is shown of it to people is taken in again as the same.
-        let shown = v1::ReportCleaningRequest { receipt: Some(plan::receipt_out(receipt)), ..request.clone() };
+        let shown =
+            v1::ReportCleaningRequest { receipt: Some(plan::receipt_out(&receipt.decode())), ..request.clone() };
         let again = agent::report_in(&shown).expect("what came out may come in");
         assert_eq!(again, command);
         let ours = *worker == self.worker && *run == self.row().token && Some(*session) == self.row().session;

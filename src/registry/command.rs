@@ -6,8 +6,6 @@
 //!
 //! Never here: secrets (only their SHA-256), the time (the frame's stamp), anything random.
 
-mod name;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -29,7 +27,7 @@ use crate::time::Millis;
 use crate::worker::{RunStage, Then};
 
 /// One write.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Command {
     /// The first command of a group; refused ever after.
     Bootstrap(Bootstrap),
@@ -312,6 +310,13 @@ pub enum Command {
         /// The pool.
         pool: PoolId,
     },
+}
+
+impl Command {
+    /// The command's name, for logs and metrics.
+    pub fn name(&self) -> &'static str {
+        self.into()
+    }
 }
 
 impl Command {

@@ -49,7 +49,7 @@ impl Event {
 }
 
 /// What happened.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Fact {
     /// A worker was registered, moved from state to state, or its row was removed.
     Worker(Box<WorkerMoved>),

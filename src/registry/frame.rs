@@ -10,7 +10,7 @@ mod request;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{Reader, append, take};
+use crate::codec::{append, read};
 use crate::command::Command;
 use crate::id::{Identity, RequestId};
 use crate::limits;
@@ -117,21 +117,18 @@ impl Frame {
 
     /// The frame of these bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some((&FORMAT, body)) = bytes.split_first() else {
+        let Some((&FORMAT, mut body)) = bytes.split_first() else {
             return Err(FrameError::UnknownFormat(bytes.first().copied()));
         };
-        let mut body = Reader(body);
         let frame = Self::read(&mut body).map_err(|error| FrameError::Malformed(error.to_string()))?;
-        if !body.0.is_empty() {
-            return Err(FrameError::Malformed(format!("{} bytes left over", body.0.len())));
+        if !body.is_empty() {
+            return Err(FrameError::Malformed(format!("{} bytes left over", body.len())));
         }
         frame.unknown_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
     }
-}
 
-impl Frame {
-    fn read(from: &mut Reader<'_>) -> postcard::Result<Self> {
-        let (term, stamp, wall_ms, gap, count) = Head::deserialize(&mut *from)?;
+    fn read(from: &mut &[u8]) -> postcard::Result<Self> {
+        let (term, stamp, wall_ms, gap, count): Head = read(from)?;
         let mut names = Names::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
@@ -157,7 +154,7 @@ impl Frame {
 /// How many requests a frame's bytes have, and theirs.
 fn split(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FORMAT, body) = bytes.split_first()? else { return None };
-    let (head, requests): (Head, &[u8]) = take(body).ok()?;
+    let (head, requests): (Head, &[u8]) = postcard::take_from_bytes(body).ok()?;
     Some((usize::try_from(head.4).ok()?, requests))
 }
 

@@ -9,7 +9,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::Reader;
 use crate::failure_policy::MissedThresholds;
 
 mod measure;
@@ -108,22 +107,7 @@ pub(crate) struct Miss {
     pub(crate) words: String,
 }
 
-/// Reads the named fields, in this order.
-macro_rules! read_fields {
-    ($from:ident: $($field:ident)+) => { Ok(Self { $($field: if $from.flag()? { Some($from.number()?) } else { None }),+ }) };
-}
-
 impl Measures {
-    /// Reads the bytes to which it is encoded.
-    #[rustfmt::skip]
-    pub(crate) fn read(from: &mut Reader<'_>) -> postcard::Result<Self> {
-        read_fields!(from:
-            disk_free_bytes disk_free_permille inodes_free_permille memory_available_bytes cpu_pressure_centipercent
-            memory_pressure_centipercent io_pressure_centipercent runnable_per_cpu_permille load1_permille clock_skew_ms
-            clock_skew_uncertainty_ms swap_used_permille read_only oom_kills_host oom_kills_worker round_trip_ms
-        )
-    }
-
     /// What was measured of this, if it was.
     pub const fn of(&self, measure: Measure) -> Option<u64> {
         match measure {

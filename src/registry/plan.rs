@@ -22,7 +22,7 @@ use crate::time::Millis;
 use crate::worker::Cause;
 
 pub use crate::health::{Measures, Thresholds};
-pub use encoded::{CheckView, EncodedReceipt, ReceiptView, StepView, Summary, Text};
+pub use encoded::{CheckView, EncodedReceipt, ReceiptView, StepView};
 
 /// Ordered steps and the probes that follow them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::account::Account;
-use crate::codec::{append, copy, take};
+use crate::codec::{append, copy};
 use crate::event::{Event, ReturnResult};
 use crate::failure_policy::{JobKey, JobKeyId};
 use crate::id::{AccountId, AgentId, JobId, PoolId, ReceiptDigest, Revision, SessionId, Token, WaiterId, WorkerId};
@@ -287,7 +287,7 @@ pub(crate) fn append_events(events: &[Event], bytes: &mut Vec<u8>) {
 pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
     let body = value.strip_prefix(&[FORMAT]).ok_or_else(|| RowError("format is unknown".into()))?;
     // A list is its length and its items, an item its fields one after the other, and the time is an event's first.
-    take(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
+    postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
 }
 
 /// A return from its row's value.
@@ -381,7 +381,7 @@ pub(crate) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
 /// A row from its value's bytes.
 pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
     match value.split_first() {
-        Some((&FORMAT, body)) => match take(body) {
+        Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
             Ok((row, [])) => Ok(row),
             Ok((_, rest)) => Err(RowError(format!("{} bytes left over", rest.len()))),
             Err(error) => Err(RowError(error.to_string())),

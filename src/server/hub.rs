@@ -18,7 +18,6 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use remuda_registry::event::WaiterEnd;
 use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};
 
@@ -244,33 +243,10 @@ impl Drop for Inbox {
 /// The key that an event concerns, if it concerns one.
 fn key_of(event: &Event) -> Option<Key> {
     match &event.fact {
-        Fact::Worker(_) | Fact::WorkerNoted { .. } | Fact::ReturnEnded(_) => {
-            event.fact.worker().map(|worker| Key::Worker(worker.clone()))
-        }
         Fact::SessionOpened { replaced, .. } => replaced.map(Key::Session),
         Fact::SessionEnded { session, .. } => Some(Key::Session(*session)),
-        Fact::WaiterEnded { waiter, end, .. } => match end {
-            WaiterEnd::Granted { .. }
-            | WaiterEnd::Served { .. }
-            | WaiterEnd::Cancelled
-            | WaiterEnd::Dropped
-            | WaiterEnd::Expired
-            | WaiterEnd::PoolDeleted
-            | WaiterEnd::JobKeyFenced => Some(Key::Waiter(*waiter)),
-        },
-        Fact::PoolCreated { .. }
-        | Fact::PoolUpdated { .. }
-        | Fact::PoolDeleted { .. }
-        | Fact::JobKeyFenced { .. }
-        | Fact::JobKeyUnfenced { .. }
-        | Fact::ProbeSuspended { .. }
-        | Fact::ProbeResumed { .. }
-        | Fact::StepSuspect { .. }
-        | Fact::WaiterQueued { .. }
-        | Fact::Bootstrapped { .. }
-        | Fact::FeatureLevelRaised { .. }
-        | Fact::DigestAgreed { .. }
-        | Fact::DigestDiverged { .. } => None,
+        Fact::WaiterEnded { waiter, .. } => Some(Key::Waiter(*waiter)),
+        fact => fact.worker().cloned().map(Key::Worker),
     }
 }
 

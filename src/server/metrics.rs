@@ -156,7 +156,7 @@ impl Metrics {
     }
 
     /// Counts the verdict on a cleaning receipt.
-    pub fn count_receipt(&self, receipt: ReceiptView<'_>, verdict: &Verdict) {
+    pub fn count_receipt(&self, receipt: &ReceiptView<'_>, verdict: &Verdict) {
         self.pools.count_receipt(receipt, verdict);
     }
 

@@ -57,8 +57,9 @@ pub fn explain(reason: &Reason) -> String {
     format!("{name} (gRPC {code:?})\n\n{meaning}\n\nWhat to do: {remedy}\n\nEffect of the call: {effect}.\n")
 }
 
+/// Each row: name, in brackets the registry's refusal that it stands for, gRPC code, effect, pause before a retry, meaning, remedy.
 macro_rules! reasons {
-    ($($name:ident $code:ident $effect:ident $retry:literal $meaning:literal $remedy:literal)+) => {
+    ($($name:ident $(($refusal:ident))? $code:ident $effect:ident $retry:literal $meaning:literal $remedy:literal)+) => {
         $(
             #[doc = $meaning]
             pub const $name: &Reason = &Reason {
@@ -73,6 +74,13 @@ macro_rules! reasons {
 
         /// All reasons.
         pub const ALL: &[&Reason] = &[$($name),+];
+
+        /// The row of a refusal.
+        pub const fn of_refusal(code: RefusalCode) -> &'static Reason {
+            match code {
+                $($(RefusalCode::$refusal => $name,)?)+
+            }
+        }
     };
 }
 
@@ -101,7 +109,7 @@ reasons! {
     UNATTENDED Unavailable Unknown 200
         "This replica could not confirm to the leader that the client of a waiting acquire is still connected."
         "Send the same acquire with the same request id to another replica within 10 seconds: it keeps its place in the queue."
-    INVALID_FIELD InvalidArgument Absent 0
+    INVALID_FIELD(Invalid) InvalidArgument Absent 0
         "One or more fields have invalid values; the error lists all of them."
         "Correct the fields and send a new request."
     MALFORMED_MESSAGE InvalidArgument Absent 0
@@ -161,7 +169,7 @@ reasons! {
     MEMBER_TOO_OLD FailedPrecondition Absent 0
         "A replica does not know the feature level that is needed: it runs an earlier release, or does not answer."
         "Upgrade and start the replicas that the error names. If the machine of one is gone for good, leave it out: `remuda cluster finish-upgrade --without ID`."
-    UPGRADE_UNFINISHED FailedPrecondition Absent 0
+    UPGRADE_UNFINISHED(LevelTooLow) FailedPrecondition Absent 0
         "The cluster has not finished its upgrade to the release that brought this call."
         "Once every replica runs that release, type `remuda cluster finish-upgrade`. Then repeat the call."
     READ_ONLY PermissionDenied Absent 0
@@ -221,197 +229,144 @@ reasons! {
     INTERNAL Internal Unknown 0
         "The replica or agent hit a bug, or its data is damaged."
         "Look for the cause in its log, and report it."
-    NOT_BOOTSTRAPPED Unavailable PerCall 500
+    NOT_BOOTSTRAPPED(NotBootstrapped) Unavailable PerCall 500
         "The cluster has not been initialized yet."
         "Wait until every replica has been started for the first time."
-    ALREADY_BOOTSTRAPPED FailedPrecondition Absent 0
+    ALREADY_BOOTSTRAPPED(AlreadyBootstrapped) FailedPrecondition Absent 0
         "The cluster has been initialized before."
         "No action is needed."
-    DIVERGED Unavailable PerCall 1000
+    DIVERGED(Diverged) Unavailable PerCall 1000
         "Replicas have computed different states and no majority agrees yet, so nothing is written."
         "Check the replicas' logs. The replica that differs stops by itself once a majority agrees."
-    POOL_NOT_FOUND NotFound Absent 0
+    POOL_NOT_FOUND(PoolNotFound) NotFound Absent 0
         "There is no pool with this name."
         "Check the name with `remuda pool list`, or create the pool."
-    POOL_EXISTS AlreadyExists Absent 0
+    POOL_EXISTS(PoolExists) AlreadyExists Absent 0
         "A pool with this name already exists."
         "Choose another name, or update the pool."
-    POOL_NOT_EMPTY FailedPrecondition Absent 0
+    POOL_NOT_EMPTY(PoolNotEmpty) FailedPrecondition Absent 0
         "The pool has workers that are not Retired."
         "Retire its workers first, with `remuda worker retire`."
-    POOL_DELETED NotFound Absent 0
+    POOL_DELETED(PoolDeleted) NotFound Absent 0
         "The pool was deleted while the acquire was waiting."
         "Use another pool."
-    ETAG_MISMATCH Aborted Absent 0
+    ETAG_MISMATCH(EtagMismatch) Aborted Absent 0
         "The resource has changed since the etag was read."
         "Read it again, and decide whether the change is still right."
-    WORKER_NOT_FOUND NotFound Absent 0
+    WORKER_NOT_FOUND(WorkerNotFound) NotFound Absent 0
         "There is no worker with this name."
         "Check the name with `remuda worker list`."
-    WRONG_STATE FailedPrecondition Absent 0
+    WRONG_STATE(WrongState) FailedPrecondition Absent 0
         "The worker's current state does not allow this operation."
         "The error names the state: wait until the worker leaves it, or change it first, for example with `remuda worker resume`."
-    STALE_TOKEN Aborted Absent 0
+    STALE_TOKEN(StaleToken) Aborted Absent 0
         "The worker has changed since the caller read it."
         "Read the worker again."
-    NOT_DUE FailedPrecondition Absent 0
+    NOT_DUE(NotDue) FailedPrecondition Absent 0
         "A timed step was proposed before its time."
         "No action is needed: it is proposed again when it is due."
-    ALREADY_REGISTERED AlreadyExists Absent 0
+    ALREADY_REGISTERED(AlreadyRegistered) AlreadyExists Absent 0
         "The worker's name belongs to another agent."
         "Give the worker another name, or run `remuda worker release` if the other agent is gone for good."
-    WORKER_RETIRED FailedPrecondition Absent 0
+    WORKER_RETIRED(WorkerRetired) FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."
-    AGENT_KEY_MISMATCH PermissionDenied Absent 0
+    AGENT_KEY_MISMATCH(AgentKeyMismatch) PermissionDenied Absent 0
         "The agent's key differs from the one that it first registered with, or the agent was removed."
         "Restore the agent's state folder, or give the agent a new id. One that was removed needs a new join token in `join_file`."
-    AGENT_DUPLICATED FailedPrecondition Absent 0
+    AGENT_DUPLICATED(AgentDuplicated) FailedPrecondition Absent 0
         "An agent with this id is running on another machine, or from another state folder."
         "One state folder is a copy of the other: stop the agent that uses the copy, empty the folder and start it again."
-    STALE_INCARNATION FailedPrecondition Absent 0
+    STALE_INCARNATION(StaleIncarnation) FailedPrecondition Absent 0
         "A newer process of the same agent has connected."
         "Stop this process."
-    SESSION_ENDED FailedPrecondition Absent 0
+    SESSION_ENDED(SessionEnded) FailedPrecondition Absent 0
         "The agent's session has ended."
         "Open a new session and follow its assignments; Remuda's agent does this by itself."
-    TOO_MANY_CLASSES ResourceExhausted Absent 0
+    TOO_MANY_CLASSES(TooManyClasses) ResourceExhausted Absent 0
         "The workers of the pool have too many distinct sets of labels."
         "Move values that are unique to one worker from its labels to its annotations."
-    NO_AVAILABLE_WORKER ResourceExhausted Absent 1000
+    NO_AVAILABLE_WORKER(NoAvailableWorker) ResourceExhausted Absent 1000
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."
-    JOB_KEY_FENCED FailedPrecondition Absent 0
+    JOB_KEY_FENCED(JobKeyFenced) FailedPrecondition Absent 0
         "The job key is blocked because its jobs left too many workers dirty; the error names the workers."
         "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
-    JOB_KEY_NOT_FENCED NotFound Absent 0
+    JOB_KEY_NOT_FENCED(JobKeyNotFenced) NotFound Absent 0
         "The job key is not blocked."
         "Check the key; `remuda pool job-keys` lists the keys whose jobs left workers dirty."
-    PROBE_NOT_SUSPENDED NotFound Absent 0
+    PROBE_NOT_SUSPENDED(ProbeNotSuspended) NotFound Absent 0
         "The probe is not suspended."
         "Check its name; `remuda pool get` lists the suspended probes."
-    QUEUE_FULL ResourceExhausted Absent 5000
+    QUEUE_FULL(QueueFull) ResourceExhausted Absent 5000
         "Acquires with too many distinct selectors are waiting in the pool."
         "Retry later, or use fewer distinct selectors."
-    LEASE_ENDED FailedPrecondition Absent 0
+    LEASE_ENDED(LeaseEnded) FailedPrecondition Absent 0
         "The lease has ended; the error says why and names the return that followed."
         "Stop the job: it no longer holds the worker. Acquire another one."
-    STALE_LEASE FailedPrecondition Absent 0
+    STALE_LEASE(StaleLease) FailedPrecondition Absent 0
         "Epoch, job or secret do not match the worker's current lease; the error says what holds the worker now."
         "Stop the job: it does not hold the worker."
-    INTERRUPTED FailedPrecondition Absent 0
+    INTERRUPTED(Interrupted) FailedPrecondition Absent 0
         "The job is gone, for example because its host restarted, so the lease can only be returned."
         "Return the worker and run the job again."
-    STALE_RUN FailedPrecondition Absent 0
+    STALE_RUN(StaleRun) FailedPrecondition Absent 0
         "The cleaning run is not the worker's current one."
         "Drop the run and follow the current assignments; Remuda's agent does this by itself."
-    RECEIPT_CONFLICT FailedPrecondition Absent 0
+    RECEIPT_CONFLICT(ReceiptConflict) FailedPrecondition Absent 0
         "The cleaning run was completed with a different receipt."
         "Drop the receipt and follow the current assignments; Remuda's agent does this by itself."
-    RUN_BACKS_OFF FailedPrecondition Absent 0
+    RUN_BACKS_OFF(RunBacksOff) FailedPrecondition Absent 0
         "The cleaning run must not start yet, because an earlier attempt failed."
         "Wait as long as the assignment says; Remuda's agent does this by itself."
-    WAITER_NOT_FOUND NotFound Absent 0
+    WAITER_NOT_FOUND(WaiterNotFound) NotFound Absent 0
         "There is no such waiting acquire."
         "No action is needed: it has ended."
-    WAITER_DROPPED Aborted Absent 0
+    WAITER_DROPPED(WaiterDropped) Aborted Absent 0
         "No replica confirmed for 10 seconds that the client was still waiting, so the acquire lost its place in the queue."
         "Acquire again under a new request id."
-    WAITER_EXPIRED ResourceExhausted Absent 0
+    WAITER_EXPIRED(WaiterExpired) ResourceExhausted Absent 0
         "No worker became free while the acquire waited."
         "Wait for longer, or add workers."
-    REQUEST_CANCELLED Aborted Absent 0
+    REQUEST_CANCELLED(RequestCancelled) Aborted Absent 0
         "The acquire with this request id was cancelled."
         "Use a new request id."
-    REQUEST_TOO_OLD FailedPrecondition Absent 0
+    REQUEST_TOO_OLD(RequestTooOld) FailedPrecondition Absent 0
         "The request's `not_after_ms` has passed, or the client has confirmed that it received the answer."
         "If an earlier attempt may have taken effect, check the state. Then use a new request id and `not_after_ms`."
-    REQUEST_ID_REUSED InvalidArgument Absent 0
+    REQUEST_ID_REUSED(RequestIdReused) InvalidArgument Absent 0
         "The request id was already used for a different request."
         "Use a new request id for each request."
-    WINDOW_TOO_LONG InvalidArgument PerCall 0
+    WINDOW_TOO_LONG(WindowTooLong) InvalidArgument PerCall 0
         "The request's `not_after_ms` is more than ten minutes ahead of log time."
         "Compute it as the log time of a recent answer plus one minute."
-    TOO_MANY_OUTCOMES ResourceExhausted PerCall 1000
+    TOO_MANY_OUTCOMES(TooManyOutcomes) ResourceExhausted PerCall 1000
         "Too many results are kept for retries, for this client or in total."
         "Confirm the answers that have arrived with `answered_below`, or retry later."
-    DIGEST_NOT_WANTED FailedPrecondition Absent 0
+    DIGEST_NOT_WANTED(DigestNotWanted) FailedPrecondition Absent 0
         "The reported state digest is unknown, too old, or was reported before."
         "No action is needed."
-    FEATURE_LEVEL FailedPrecondition Absent 0
+    FEATURE_LEVEL(FeatureLevel) FailedPrecondition Absent 0
         "The feature level is not above the current one, or this version does not know it."
         "No action is needed, or upgrade the replica."
-    NOTHING_OWED FailedPrecondition Absent 0
+    NOTHING_OWED(NothingOwed) FailedPrecondition Absent 0
         "The internal step has nothing to do."
         "No action is needed."
-    ACCOUNT_EXISTS AlreadyExists Absent 0
+    ACCOUNT_EXISTS(AccountExists) AlreadyExists Absent 0
         "An account with this name already exists."
         "Choose another name, or remove the account first."
-    ACCOUNT_NOT_FOUND NotFound Absent 0
+    ACCOUNT_NOT_FOUND(AccountNotFound) NotFound Absent 0
         "There is no account with this name."
         "Check the name with `remuda account list`. If an earlier attempt may have removed it, no action is needed."
     OWN_ACCOUNT FailedPrecondition Absent 0
         "An account cannot remove itself. So there is always an admin left."
         "Use another admin's access token. As root on a replica's machine none is needed: `sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account remove NAME`."
-    JOIN_SPENT FailedPrecondition Absent 0
+    JOIN_SPENT(JoinSpent) FailedPrecondition Absent 0
         "As many agents have joined with this token as it allows, or the agent was removed after the token was made."
         "Make another join token with `remuda account create NAME --role join`."
-    TOO_MANY_ACCOUNTS FailedPrecondition Absent 0
+    TOO_MANY_ACCOUNTS(TooManyAccounts) FailedPrecondition Absent 0
         "The cluster has as many accounts as it can have."
         "Remove accounts that are not used any more."
-}
-
-/// The row of a refusal.
-pub const fn of_refusal(code: RefusalCode) -> &'static Reason {
-    match code {
-        RefusalCode::NotBootstrapped => NOT_BOOTSTRAPPED,
-        RefusalCode::AlreadyBootstrapped => ALREADY_BOOTSTRAPPED,
-        RefusalCode::Diverged => DIVERGED,
-        RefusalCode::Invalid => INVALID_FIELD,
-        RefusalCode::PoolNotFound => POOL_NOT_FOUND,
-        RefusalCode::PoolExists => POOL_EXISTS,
-        RefusalCode::PoolNotEmpty => POOL_NOT_EMPTY,
-        RefusalCode::PoolDeleted => POOL_DELETED,
-        RefusalCode::EtagMismatch => ETAG_MISMATCH,
-        RefusalCode::WorkerNotFound => WORKER_NOT_FOUND,
-        RefusalCode::WrongState => WRONG_STATE,
-        RefusalCode::StaleToken => STALE_TOKEN,
-        RefusalCode::NotDue => NOT_DUE,
-        RefusalCode::AlreadyRegistered => ALREADY_REGISTERED,
-        RefusalCode::WorkerRetired => WORKER_RETIRED,
-        RefusalCode::AgentKeyMismatch => AGENT_KEY_MISMATCH,
-        RefusalCode::AgentDuplicated => AGENT_DUPLICATED,
-        RefusalCode::StaleIncarnation => STALE_INCARNATION,
-        RefusalCode::SessionEnded => SESSION_ENDED,
-        RefusalCode::TooManyClasses => TOO_MANY_CLASSES,
-        RefusalCode::NoAvailableWorker => NO_AVAILABLE_WORKER,
-        RefusalCode::JobKeyFenced => JOB_KEY_FENCED,
-        RefusalCode::JobKeyNotFenced => JOB_KEY_NOT_FENCED,
-        RefusalCode::ProbeNotSuspended => PROBE_NOT_SUSPENDED,
-        RefusalCode::QueueFull => QUEUE_FULL,
-        RefusalCode::LeaseEnded => LEASE_ENDED,
-        RefusalCode::StaleLease => STALE_LEASE,
-        RefusalCode::Interrupted => INTERRUPTED,
-        RefusalCode::StaleRun => STALE_RUN,
-        RefusalCode::ReceiptConflict => RECEIPT_CONFLICT,
-        RefusalCode::RunBacksOff => RUN_BACKS_OFF,
-        RefusalCode::WaiterNotFound => WAITER_NOT_FOUND,
-        RefusalCode::WaiterDropped => WAITER_DROPPED,
-        RefusalCode::WaiterExpired => WAITER_EXPIRED,
-        RefusalCode::RequestCancelled => REQUEST_CANCELLED,
-        RefusalCode::RequestTooOld => REQUEST_TOO_OLD,
-        RefusalCode::RequestIdReused => REQUEST_ID_REUSED,
-        RefusalCode::WindowTooLong => WINDOW_TOO_LONG,
-        RefusalCode::TooManyOutcomes => TOO_MANY_OUTCOMES,
-        RefusalCode::DigestNotWanted => DIGEST_NOT_WANTED,
-        RefusalCode::FeatureLevel => FEATURE_LEVEL,
-        RefusalCode::NothingOwed => NOTHING_OWED,
-        RefusalCode::LevelTooLow => UPGRADE_UNFINISHED,
-        RefusalCode::AccountExists => ACCOUNT_EXISTS,
-        RefusalCode::AccountNotFound => ACCOUNT_NOT_FOUND,
-        RefusalCode::JoinSpent => JOIN_SPENT,
-        RefusalCode::TooManyAccounts => TOO_MANY_ACCOUNTS,
-    }
 }
 
 #[cfg(test)]

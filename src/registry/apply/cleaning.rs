@@ -46,7 +46,7 @@ pub(super) struct RunResult<'a> {
 
 /// What the agent reported of a run.
 pub(super) struct RunReport<'a> {
-    pub(super) receipt: ReceiptView<'a>,
+    pub(super) receipt: &'a ReceiptView<'a>,
     /// The receipt as the run's row has it.
     pub(super) kept: Cow<'a, [u8]>,
     pub(super) digest: ReceiptDigest,

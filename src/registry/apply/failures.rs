@@ -65,7 +65,7 @@ impl Entry<'_> {
     }
 
     /// Whether a return that ends so, with the receipt of the open run, says that its job left the worker dirty.
-    pub(super) fn left_dirty(&self, id: &WorkerId, result: &ReturnResult, receipt: Option<ReceiptView<'_>>) -> bool {
+    pub(super) fn left_dirty(&self, id: &WorkerId, result: &ReturnResult, receipt: Option<&ReceiptView<'_>>) -> bool {
         let ReturnResult::Failed(reason) = result else { return false };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let generation = worker.cleaning().expect("a return ends with a run").generation;

@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use crate::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::health::{Assessment, Miss};
 use crate::limits;
-use crate::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, Receipt, ReceiptView, StepKind, StepView};
+use crate::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
 use crate::pool::PoolSpec;
 use crate::row::encode;
 use crate::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
@@ -50,7 +50,7 @@ pub(super) struct Criteria<'a> {
 }
 
 /// Judges a receipt.
-pub(super) fn judge(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Judgement {
+pub(super) fn judge(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Judgement {
     let good = |verdict| Judgement { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Measures of what is not clean say nothing of the worker as the next job would find it.
     if let Some(unclean) = unfinished_step(receipt, criteria) {
@@ -65,7 +65,7 @@ pub(super) fn judge(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Judgeme
 }
 
 /// The first step that the run had to do and that was not observed.
-fn unfinished_step(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
+fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
         return Some(Judgement { verdict, evidence: None, culprit: None, missed: criteria.missed });
@@ -74,18 +74,18 @@ fn unfinished_step(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Option<J
     let asked =
         criteria.spec.plan.steps.iter().filter(|step| step.is_for(criteria.attempt, criteria.cause) && !cut(step));
     // Then it is enough that each is there, and most receipts have them in the order of the plan.
-    let all_good = !receipt.steps().any(|seen| is_bad(&seen));
-    let mut next = receipt.steps();
+    let all_good = !receipt.steps.iter().any(is_bad);
+    let mut next = receipt.steps.iter();
     for step in asked {
-        if all_good && next.next().is_some_and(|seen| seen.name == *step.name) {
+        if all_good && next.next().is_some_and(|seen| *seen.name == *step.name) {
             continue;
         }
         // Named twice, the worse word counts.
-        let mut named = receipt.steps().filter(|seen| seen.name == *step.name);
+        let mut named = receipt.steps.iter().filter(|seen| *seen.name == *step.name);
         let first = named.clone().next();
-        let seen = named.find(is_bad).or(first);
-        if seen.is_none_or(|seen| is_bad(&seen)) {
-            let evidence = seen.map(|seen| seen.evidence.into());
+        let seen = named.find(|seen| is_bad(seen)).or(first);
+        if seen.is_none_or(is_bad) {
+            let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
             let verdict = Verdict::Unclean(unclean(step));
             return Some(Judgement { verdict, evidence, culprit, missed: criteria.missed });
@@ -100,12 +100,12 @@ fn is_bad(seen: &StepView<'_>) -> bool {
 }
 
 /// The first probe of the plan that did not pass, if one did not. Those that are suspended are not asked about.
-fn failed_probe(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
+fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
     let mut judged = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     judged.find_map(|probe| {
-        let mut named = receipt.checks().filter(|seen| seen.name == *probe.name);
+        let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
         let first = named.clone().next();
-        let seen = named.find(|seen| !seen.passed()).or(first);
+        let seen = named.find(|seen| seen.outcome != CheckOutcome::Passed).or(first);
         let name = probe.name.clone();
         let reason = match seen.map(|seen| seen.outcome) {
             Some(CheckOutcome::Passed) => return None,
@@ -114,7 +114,7 @@ fn failed_probe(receipt: ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judg
                 MaintenanceReason::ProbeFailed { name }
             }
         };
-        let evidence = seen.map(|seen| seen.evidence.into());
+        let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
         let culprit = Some(Culprit::Probe(probe.name.clone()));
         Some(Judgement { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
     })
@@ -146,13 +146,14 @@ fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Judgement {
     Judgement { verdict, evidence: Some(Evidence::new(miss.words)), culprit: None, missed: criteria.missed }
 }
 
-/// The bytes of a receipt as it may enter the state: with its texts cut to their bounds. `whole` are its own.
-pub(super) fn bounded<'a>(receipt: &EncodedReceipt, whole: &'a [u8]) -> Cow<'a, [u8]> {
+/// The bytes of a receipt as it may enter the state: with its texts cut to their bounds.
+pub(super) fn bounded(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
+    let whole = receipt.encoded();
     if whole.len() <= limits::EVIDENCE_BYTES_MAX {
         // So is each of its texts.
         return whole.into();
     }
-    let mut receipt = Receipt::clone(receipt);
+    let mut receipt = receipt.decode();
     let texts = receipt.steps.iter_mut().map(|step| &mut step.evidence);
     for text in texts.chain(receipt.checks.iter_mut().map(|check| &mut check.evidence)) {
         *text = Evidence::new(std::mem::take(&mut text.0));
@@ -163,7 +164,7 @@ pub(super) fn bounded<'a>(receipt: &EncodedReceipt, whole: &'a [u8]) -> Cow<'a, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{CheckReceipt, Measures, StepOutcome, StepReceipt};
+    use crate::plan::{CheckReceipt, Measures, Receipt, StepOutcome, StepReceipt};
     use crate::time::Millis;
 
     fn well(spec: &PoolSpec) -> Receipt {
@@ -206,7 +207,7 @@ mod tests {
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {
-        judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
+        judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
             .verdict
     }
 
@@ -262,7 +263,7 @@ mod tests {
         ] {
             let (name, evidence) = (std::sync::Arc::clone(&name), Evidence::new("said so"));
             receipt.checks = vec![CheckReceipt { name, outcome, took: Millis(1), evidence: evidence.clone() }];
-            let judged = judge(EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
+            let judged = judge(&EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
             assert_eq!(judged.verdict, expected, "{outcome:?}");
             assert_eq!(judged.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
             assert_eq!(judged.culprit.is_some(), outcome != CheckOutcome::Passed);
@@ -270,7 +271,7 @@ mod tests {
             let breaker = crate::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);
             assert_eq!(
-                judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
+                judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
                 Verdict::Clean,
                 "it is suspended"
             );
@@ -285,7 +286,7 @@ mod tests {
         let mut gentle = well(&spec);
         gentle.steps.remove(last);
         let judged = |attempt, cause| {
-            judge(EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
+            judge(&EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
         };
         assert_eq!(judged(1, Cause::Returned), Verdict::Clean);
         assert!(matches!(judged(2, Cause::Returned), Verdict::Unclean(_)));
@@ -298,7 +299,7 @@ mod tests {
         let mut low = well(&spec);
         low.measures.disk_free_permille = Some(19);
         let judged = |receipt: &Receipt, missed| {
-            judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
+            judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
         };
         let missed = judged(&low, MissedThresholds::default()).missed;
         assert!(!missed.is_empty());

@@ -25,6 +25,7 @@ use crate::limits;
 use crate::outcome::{Grant, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
 use crate::request::{OutcomeRow, Record};
+use crate::state::State;
 use crate::time::LogTime;
 use crate::violation::Violations;
 use crate::worker::Worker;
@@ -85,7 +86,7 @@ impl Entry<'_> {
             if row.identity.is_some_and(|identity| identity != mark.identity) {
                 return Err(self.reused(mark));
             }
-            let (answer, first) = (self.first_answer(&mark.id, row), row.revision);
+            let (answer, first) = (self.state.first_answer(&mark.id, row), row.revision);
             self.first = Some(first);
             return Ok(Admission::Answered(answer));
         }
@@ -189,13 +190,18 @@ impl Entry<'_> {
             }
         });
     }
+}
 
-    /// The first answer, as far as its row and the tables still have it.
-    fn first_answer(&self, id: &RequestId, row: &OutcomeRow) -> Result<Outcome, Refusal> {
+impl State {
+    /// The answer that a retry of a request gets, as far as its row and the tables still have it.
+    ///
+    /// # Errors
+    /// It was refused, its wait ended without a worker, or its lease has ended.
+    pub fn first_answer(&self, id: &RequestId, row: &OutcomeRow) -> Result<Outcome, Refusal> {
         let request = id.clone();
         match row.record.clone() {
             Record::Waiting { waiter } => {
-                let waiting = self.state.waiters.get(&waiter).expect("a row waits only while its waiter does");
+                let waiting = self.waiters.get(&waiter).expect("a row waits only while its waiter does");
                 Ok(Outcome::Queued { waiter, expires_at: waiting.expires_at })
             }
             Record::Granted { worker, epoch } => self.live_grant(worker, epoch).map(Outcome::Granted),
@@ -222,8 +228,8 @@ impl Entry<'_> {
 
     /// A grant that was made, if its lease is live.
     fn live_grant(&self, worker: WorkerId, epoch: Token) -> Result<Grant, Refusal> {
-        self.state.grant(&worker, epoch).ok_or_else(|| {
-            let end = self.state.workers.get(&worker).and_then(|worker| lease_end(worker, epoch));
+        self.grant(&worker, epoch).ok_or_else(|| {
+            let end = self.workers.get(&worker).and_then(|worker| lease_end(worker, epoch));
             Refusal::LeaseEnded { worker, epoch, end }
         })
     }

@@ -6,7 +6,7 @@
 
 use crate::command::RunProgress;
 use crate::event::Note;
-use crate::id::{ReceiptDigest, SessionId, Token, WorkerId};
+use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
 use crate::outcome::{Outcome, RunStatus};
 use crate::plan::{EncodedReceipt, ReceiptView};
@@ -71,8 +71,7 @@ impl Entry<'_> {
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         self.served_by(worker, session)?;
-        let encoded = receipt.encoded();
-        let digest = ReceiptDigest::of(encoded);
+        let digest = receipt.digest();
         if let Some(closed) = worker.closed.as_ref().filter(|closed| closed.run == run) {
             if closed.receipt != digest.first_half() {
                 return Err(Refusal::ReceiptConflict { worker: id.clone(), run });
@@ -82,8 +81,7 @@ impl Entry<'_> {
             return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
         }
         let cleaning = open_run(worker, run)?;
-        let whole = receipt;
-        let receipt = receipt.view();
+        let (encoded, receipt) = (receipt, &receipt.view());
         judge_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
@@ -95,7 +93,7 @@ impl Entry<'_> {
             self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.suspected = false));
         }
         let evidence = evidence.map(|evidence| crate::plan::Evidence::new(evidence.0));
-        let report = Some(RunReport { receipt, kept: bounded(whole, encoded), digest });
+        let report = Some(RunReport { receipt, kept: bounded(encoded), digest });
         if let Some(declared) = declared {
             self.declare(id, &open, declared);
         }
@@ -205,14 +203,14 @@ impl Entry<'_> {
 }
 
 /// Refuses a receipt that is too large to be kept.
-fn judge_size(receipt: ReceiptView<'_>) -> Result<(), Refusal> {
+fn judge_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     let most = limits::RECEIPT_ENTRIES_MAX;
-    violations.at_most("receipt.steps", receipt.steps().len(), most);
-    violations.at_most("receipt.checks", receipt.checks().len(), most);
-    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities, most);
-    let names = receipt.steps().map(|step| step.name.len());
-    let longest = names.chain(receipt.checks().map(|check| check.name.len())).max().unwrap_or(0);
+    violations.at_most("receipt.steps", receipt.steps.len(), most);
+    violations.at_most("receipt.checks", receipt.checks.len(), most);
+    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), most);
+    let names = receipt.steps.iter().map(|step| step.name.len());
+    let longest = names.chain(receipt.checks.iter().map(|check| check.name.len())).max().unwrap_or(0);
     violations.at_most("receipt.names", longest, limits::ID_BYTES_MAX);
     violations.refuse()
 }

@@ -12,23 +12,7 @@ impl Fact {
         match self {
             Self::Worker(moved) => moved.name(),
             Self::WorkerNoted { note, .. } => note.name(),
-            Self::ReturnEnded(..) => "ReturnEnded",
-            Self::PoolCreated { .. } => "PoolCreated",
-            Self::PoolUpdated { .. } => "PoolUpdated",
-            Self::PoolDeleted { .. } => "PoolDeleted",
-            Self::JobKeyFenced { .. } => "JobKeyFenced",
-            Self::JobKeyUnfenced { .. } => "JobKeyUnfenced",
-            Self::ProbeSuspended { .. } => "ProbeSuspended",
-            Self::ProbeResumed { .. } => "ProbeResumed",
-            Self::StepSuspect { .. } => "StepSuspect",
-            Self::SessionOpened { .. } => "SessionOpened",
-            Self::SessionEnded { .. } => "SessionEnded",
-            Self::WaiterQueued { .. } => "WaiterQueued",
-            Self::WaiterEnded { .. } => "WaiterEnded",
-            Self::Bootstrapped { .. } => "Bootstrapped",
-            Self::FeatureLevelRaised { .. } => "FeatureLevelRaised",
-            Self::DigestAgreed { .. } => "DigestAgreed",
-            Self::DigestDiverged { .. } => "DigestDiverged",
+            other => other.into(),
         }
     }
 

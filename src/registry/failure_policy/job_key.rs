@@ -44,13 +44,13 @@ impl JobKey {
 ///
 /// What the job can hardly have done does not count: hooks, resets and probes are the pool's and measures the host's, and
 /// where one of them fails for every job, every key would be blocked. So it is with a step that found nothing and failed.
-pub(crate) fn is_residue(reason: &MaintenanceReason, plan: &CleaningPlan, receipt: Option<ReceiptView<'_>>) -> bool {
+pub(crate) fn is_residue(reason: &MaintenanceReason, plan: &CleaningPlan, receipt: Option<&ReceiptView<'_>>) -> bool {
     match reason {
         MaintenanceReason::CleaningFailed { step } => {
             let finds = |kind: &StepKind| matches!(kind, StepKind::Ipc | StepKind::Sockets | StepKind::Baseline);
             let looks = |planned: &PlanStep| planned.name == *step && finds(&planned.kind);
-            let found = |seen: StepView<'_>| seen.name == **step && seen.left > 0;
-            plan.steps.iter().any(looks) && receipt.is_some_and(|receipt| receipt.steps().any(found))
+            let found = |seen: &StepView<'_>| *seen.name == **step && seen.left > 0;
+            plan.steps.iter().any(looks) && receipt.is_some_and(|receipt| receipt.steps.iter().any(found))
         }
         MaintenanceReason::CleaningTimedOut => false,
         MaintenanceReason::DeclaredBroken => true,

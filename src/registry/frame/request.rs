@@ -9,10 +9,9 @@
 use std::sync::Arc;
 
 use postcard::{Error, Result};
-use serde::Deserialize;
 
 use super::{Request, RequestMark};
-use crate::codec::{Reader, append};
+use crate::codec::{append, read};
 use crate::command::{AcquireWorker, Command};
 use crate::id::{ClientId, PoolId, RequestId, WorkerId};
 use crate::plan::EncodedReceipt;
@@ -27,8 +26,8 @@ const COMPLETE_CLEANING: u8 = 12;
 pub(super) struct Names([Option<Arc<str>>; 16]);
 
 impl Names {
-    fn read(&mut self, from: &mut Reader<'_>) -> Result<Arc<str>> {
-        let text = from.text()?;
+    fn read(&mut self, from: &mut &[u8]) -> Result<Arc<str>> {
+        let text: &str = read(from)?;
         let last = text.as_bytes().last().copied().unwrap_or_default();
         let known = &mut self.0[(usize::from(last) + text.len()) % 16];
         if let Some(name) = known.as_ref().filter(|name| ***name == *text) {
@@ -39,24 +38,24 @@ impl Names {
 }
 
 impl Request {
-    pub(super) fn read(from: &mut Reader<'_>, names: &mut Names) -> Result<Self> {
-        let mark = if from.flag()? { Some(read_mark(from, names)?) } else { None };
-        let whole = from.0;
-        let command = match from.byte()? {
+    pub(super) fn read(from: &mut &[u8], names: &mut Names) -> Result<Self> {
+        let mark = if read(from)? { Some(read_mark(from, names)?) } else { None };
+        let whole = *from;
+        let command = match read::<u8>(from)? {
             ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, names)?)),
             BEGIN_RETURN => {
                 let worker = read_worker(from, names)?;
-                let (job, epoch, secret, outcome, exit_code) = Deserialize::deserialize(&mut *from)?;
+                let (job, epoch, secret, outcome, exit_code) = read(from)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
             COMPLETE_CLEANING => {
                 let worker = read_worker(from, names)?;
-                let (run, session) = Deserialize::deserialize(&mut *from)?;
+                let (run, session) = read(from)?;
                 Command::CompleteCleaning { worker, run, session, receipt: EncodedReceipt::read(from)? }
             }
             _ => {
-                from.0 = whole;
-                Command::deserialize(from)?
+                *from = whole;
+                read(from)?
             }
         };
         Ok(Self { mark, command })
@@ -67,32 +66,32 @@ impl Request {
             append(&self.mark, to);
             to.push(COMPLETE_CLEANING);
             append(&(worker, run, session), to);
-            receipt.write(to);
+            to.extend_from_slice(receipt.body());
         } else {
             append(self, to);
         }
     }
 }
 
-fn read_mark(from: &mut Reader<'_>, names: &mut Names) -> Result<RequestMark> {
-    let id = match from.byte()? {
-        0 => RequestId::Numbered { client: ClientId(names.read(from)?), seq: from.number()? },
-        1 => RequestId::Named(from.text()?.into()),
+fn read_mark(from: &mut &[u8], names: &mut Names) -> Result<RequestMark> {
+    let id = match read::<u8>(from)? {
+        0 => RequestId::Numbered { client: ClientId(names.read(from)?), seq: read(from)? },
+        1 => RequestId::Named(read::<&str>(from)?.into()),
         _ => return Err(Error::DeserializeBadEnum),
     };
-    let (identity, not_after, retry, answered_below) = Deserialize::deserialize(from)?;
+    let (identity, not_after, retry, answered_below) = read(from)?;
     Ok(RequestMark { id, identity, not_after, retry, answered_below })
 }
 
-fn read_worker(from: &mut Reader<'_>, names: &mut Names) -> Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(names.read(from)?), name: from.text()?.into() })
+fn read_worker(from: &mut &[u8], names: &mut Names) -> Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(names.read(from)?), name: read::<&str>(from)?.into() })
 }
 
-fn read_acquire(from: &mut Reader<'_>, names: &mut Names) -> Result<AcquireWorker> {
+fn read_acquire(from: &mut &[u8], names: &mut Names) -> Result<AcquireWorker> {
     let pool = PoolId(names.read(from)?);
-    let (selector, name, job, job_labels) = Deserialize::deserialize(&mut *from)?;
+    let (selector, name, job, job_labels) = read(from)?;
     let holder = names.read(from)?;
-    let (secret, ttl, wait, priority) = Deserialize::deserialize(from)?;
+    let (secret, ttl, wait, priority) = read(from)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }
 
@@ -162,7 +161,6 @@ mod tests {
         let requests = vec![Request::unmarked(report.clone()), Request { mark: Some(mark), command: report }];
         let made = Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests };
         let read = Frame::decode(&made.encode()).unwrap();
-        // A receipt that was made is encoded here, one that was read has its bytes.
         for request in made.requests.iter().chain(&read.requests) {
             let (mut written, mut encoded) = (Vec::new(), Vec::new());
             request.write(&mut written);

@@ -108,7 +108,7 @@ impl TryFrom<Stored> for Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::take;
+    use postcard::take_from_bytes as take;
 
     #[test]
     fn earlier_levels_keep_their_bytes_and_nothing_has_two_encodings() {

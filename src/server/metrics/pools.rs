@@ -234,18 +234,18 @@ impl Pools {
         count.inc();
     }
 
-    pub(super) fn count_receipt(&self, receipt: ReceiptView<'_>, verdict: &Verdict) {
+    pub(super) fn count_receipt(&self, receipt: &ReceiptView<'_>, verdict: &Verdict) {
         self.health.get_or_create_owned(&VerdictName { verdict: verdict_out(verdict) }).inc();
         let mut cache = self.cache.lock();
-        for step in receipt.steps() {
+        for step in &receipt.steps {
             let took = seconds_of(step.took);
-            if let Some(seconds) = cache.steps.get(step.name.as_str()) {
+            if let Some(seconds) = cache.steps.get(step.name) {
                 seconds.observe(took);
                 continue;
             }
-            let seconds = self.step_seconds.get_or_create_owned(&StepName { step: step.name.as_str().to_owned() });
+            let seconds = self.step_seconds.get_or_create_owned(&StepName { step: step.name.to_owned() });
             seconds.observe(took);
-            cache.steps.insert(step.name.as_str().into(), seconds);
+            cache.steps.insert(step.name.into(), seconds);
         }
     }
 
@@ -265,22 +265,7 @@ impl Pools {
                 let labels = PoolResult { pool: pool.to_string(), result: result.to_owned() };
                 self.waiters_ended.get_or_create_owned(&labels).inc();
             }
-            Fact::WorkerNoted { .. }
-            | Fact::PoolCreated { .. }
-            | Fact::PoolUpdated { .. }
-            | Fact::PoolDeleted { .. }
-            | Fact::JobKeyFenced { .. }
-            | Fact::JobKeyUnfenced { .. }
-            | Fact::ProbeSuspended { .. }
-            | Fact::ProbeResumed { .. }
-            | Fact::StepSuspect { .. }
-            | Fact::SessionOpened { .. }
-            | Fact::SessionEnded { .. }
-            | Fact::WaiterQueued { .. }
-            | Fact::Bootstrapped { .. }
-            | Fact::FeatureLevelRaised { .. }
-            | Fact::DigestAgreed { .. }
-            | Fact::DigestDiverged { .. } => {}
+            _ => {}
         }
     }
 

@@ -19,19 +19,7 @@ pub fn is_routine(fact: &Fact) -> bool {
         Fact::ReturnEnded(ended) => ended.result == ReturnResult::Clean,
         Fact::WaiterQueued { .. } | Fact::WaiterEnded { .. } => true,
         Fact::DigestAgreed { differing, .. } => differing.is_empty(),
-        Fact::PoolCreated { .. }
-        | Fact::PoolUpdated { .. }
-        | Fact::PoolDeleted { .. }
-        | Fact::JobKeyFenced { .. }
-        | Fact::JobKeyUnfenced { .. }
-        | Fact::ProbeSuspended { .. }
-        | Fact::ProbeResumed { .. }
-        | Fact::StepSuspect { .. }
-        | Fact::SessionOpened { .. }
-        | Fact::SessionEnded { .. }
-        | Fact::Bootstrapped { .. }
-        | Fact::FeatureLevelRaised { .. }
-        | Fact::DigestDiverged { .. } => false,
+        _ => false,
     }
 }
 

@@ -87,7 +87,7 @@ fn asked_out(command: &Command) -> v1::LogCommand {
         Command::CompleteCleaning { worker, run, session, receipt } => v1::LogCommand {
             run: run.0,
             session: session.0,
-            receipt: Some(plan::receipt_out(receipt)),
+            receipt: Some(plan::receipt_out(&receipt.decode())),
             receipt_digest: receipt.digest().0.to_vec(),
             ..of_worker(worker)
         },

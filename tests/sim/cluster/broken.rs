@@ -3,7 +3,7 @@
 //! Never here: anything that happens in a run whose rules hold.
 
 use remuda_registry::lease::JobOutcome;
-use remuda_registry::plan::CleaningPlan;
+use remuda_registry::plan::{CleaningPlan, Receipt};
 use remuda_registry::{Command, Frame, Request, limits};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
@@ -89,7 +89,9 @@ impl World {
             (Command::BeginReturn { outcome, exit_code, .. }, Some(Broken::ForgetDeclared)) => {
                 (*outcome, *exit_code) = (JobOutcome::Success, None);
             }
-            (Command::CompleteCleaning { receipt, .. }, Some(Broken::ForgetDeclared)) => receipt.declared = None,
+            (Command::CompleteCleaning { receipt, .. }, Some(Broken::ForgetDeclared)) => {
+                *receipt = Receipt { declared: None, ..receipt.decode() }.into();
+            }
             (Command::CompleteCleaning { worker, run, session, .. }, Some(Broken::RunCheck)) => {
                 if let Some(row) = state.worker(worker)
                     && let (Some(cleaning), Some(live)) = (row.cleaning(), row.session)

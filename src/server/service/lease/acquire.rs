@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::request::Record;
 use remuda_registry::selector::Labels;
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
 use remuda_wire::convert::lease::{acquire_in, with_worker};
@@ -224,41 +223,18 @@ fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
 /// # Errors
 /// How it ended without a worker.
 fn waiter_state(replica: &Replica, id: &RequestId) -> Result<WaiterState, Failure> {
-    let (row, granted) = replica.node.read(|state| {
-        let row = state.outcome(id).cloned();
-        let granted = match row.as_ref().map(|row| &row.record) {
-            Some(Record::Granted { worker, epoch }) => state.grant(worker, *epoch).map(Outcome::Granted),
-            Some(Record::GrantedAll { leases }) => {
-                let grants = leases.iter().map(|(worker, epoch)| state.grant(worker, *epoch));
-                grants.collect::<Option<_>>().map(Outcome::GrantedAll)
-            }
-            _ => None,
-        };
-        (row, granted)
-    });
-    let Some(row) = row else { return Ok(WaiterState::LeaseEnded) };
-    let request = id.clone();
-    let refusal = match row.record {
-        Record::Waiting { .. } => return Ok(WaiterState::Waiting),
-        Record::Granted { .. } | Record::GrantedAll { .. } => {
-            let Some(outcome) = granted else { return Ok(WaiterState::LeaseEnded) };
-            return Ok(WaiterState::Granted(WriteResult { revision: row.revision, outcome }));
+    let known = replica.node.read(|state| state.outcome(id).map(|row| (row.revision, state.first_answer(id, row))));
+    let Some((revision, answer)) = known else { return Ok(WaiterState::LeaseEnded) };
+    let refusal = match answer {
+        Ok(Outcome::Queued { .. }) => return Ok(WaiterState::Waiting),
+        Ok(outcome @ (Outcome::Granted(_) | Outcome::GrantedAll(_))) => {
+            return Ok(WaiterState::Granted(WriteResult { revision, outcome }));
         }
-        Record::Cancelled => Refusal::RequestCancelled { request },
-        Record::Dropped => Refusal::WaiterDropped { request },
-        Record::Expired => Refusal::WaiterExpired { request },
-        Record::PoolGone { pool } => Refusal::PoolDeleted { pool },
-        Record::Refused { refusal: Some(refusal), .. } | Record::JobKeyBlocked { refusal } => *refusal,
-        Record::Refused { code, refusal: None } => Refusal::RefusedBefore { code, revision: row.revision },
-        Record::Returned { .. }
-        | Record::PoolSaved { .. }
-        | Record::PoolDeleted { .. }
-        | Record::Operated { .. }
-        | Record::JobKeyUnblocked { .. }
-        | Record::ProbeResumed { .. }
-        | Record::Cancellation { .. } => Refusal::RequestIdReused { request },
+        Err(Refusal::LeaseEnded { .. }) => return Ok(WaiterState::LeaseEnded),
+        Ok(_) => Refusal::RequestIdReused { request: id.clone() },
+        Err(refusal) => refusal,
     };
-    Err(Failure::from(refusal).decided_at(row.revision))
+    Err(Failure::from(refusal).decided_at(revision))
 }
 
 fn retry_of(proposal: &Proposal) -> Proposal {

@@ -199,6 +199,7 @@ fn a_receipt_survives_the_way_in_and_out_again() {
     };
     match agent::report_in(&request).unwrap() {
         Command::CompleteCleaning { receipt: made, .. } => {
+            let made = made.decode();
             assert_eq!(made.steps[0].outcome, StepOutcome::TimedOut);
             assert_eq!(plan::receipt_out(&made), receipt);
         }
