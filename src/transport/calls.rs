@@ -17,6 +17,8 @@
 //!
 //! Never here: what a call means; retries.
 
+pub mod server;
+
 use std::collections::{HashMap, VecDeque};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
-/// Bytes of calls at which a message is full: a quarter of what a replica takes. A larger call goes alone.
+/// Bytes of calls or answers at which a message is full: a quarter of what a replica takes. A larger call goes alone.
 pub const MESSAGE_BYTES: usize = 1 << 20;
 
 /// How a stream gathers its calls, and when it ends.

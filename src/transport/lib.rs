@@ -4,7 +4,7 @@
 //!   files.rs ─ read, and read again when they change ─┬─> listen.rs  a port: TLS, plain text, or both
 //!                                                     └─> dial.rs    a connection: to whom a CA vouches for, or to one certificate
 //!   content.rs       the certificates and the key in a file: pem.rs finds them, forms.rs says what it is otherwise
-//!   calls.rs         many calls over one stream
+//!   calls.rs         many calls over one stream: the caller's half, and in calls/server.rs the other
 //!   coalesced.rs     around a connection: fewer and larger writes
 //!   joint_tasks.rs   runs a connection and its calls as one task
 //!   make.rs          makes and describes certificates, with the feature `make`

@@ -1,11 +1,7 @@
 //! What followers hand on, as the leader takes it: one proposal, or those of a stream.
 //!
-//! The proposals of a stream wait for their answers without tasks of their own, and answers that are ready together leave in one
-//! message.
-//!
 //! Invariants
 //! * A proposal is made here or refused, never handed on again.
-//! * A stream ends by itself only after all that was read is answered. So its status concerns only later proposals.
 //! * The caller's standing is judged again for each message: it may have been removed since the stream was opened.
 //!
 //! Never here: the follower's end (`proposals`).
@@ -13,19 +9,16 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream};
 use prost::Message as _;
 use remuda_registry::SecretHash;
+use remuda_transport::calls::server::{CallAnswers, Counted, Handler, serve};
 use remuda_wire::raft::v1 as peer;
 use tonic::{Status, Streaming};
 
 use super::answer;
-use crate::portion::BYTES_MAX;
 use crate::propose::Proposer;
 use crate::raft::node::Node;
-use crate::raft::view::StopReason;
 
 /// No call of a peer waits longer: a client's longest wait is an hour.
 const PATIENCE_MAX: Duration = Duration::from_secs(2 * 3_600);
@@ -61,98 +54,49 @@ pub(super) fn answers(
     node: Node,
     messages: Streaming<peer::ProposeAllRequest>,
 ) -> impl Stream<Item = Result<peer::ProposeAllResponse, Status>> + Send + 'static {
-    let open = OpenStream {
-        stopped: node.stopped().boxed(),
-        node,
-        messages: Some(messages),
-        caller: None,
-        under_way: FuturesUnordered::new(),
-        failure: None,
-    };
-    stream::unfold(open, |mut open| async move { open.next().await.map(|answers| (answers, open)) })
+    let stopped = node.stopped().map(|_| Status::unavailable("the replica is stopping"));
+    serve(Proposed { node, caller: None }, messages, stopped)
 }
 
-struct OpenStream {
+struct Proposed {
     node: Node,
-    stopped: BoxFuture<'static, StopReason>,
-    /// `None` once nothing more is read.
-    messages: Option<Streaming<peer::ProposeAllRequest>>,
     /// As the first message names it.
     caller: Option<peer::Caller>,
-    under_way: FuturesUnordered<BoxFuture<'static, peer::ProposalAnswer>>,
-    /// Why nothing more is read, unless the follower has ended the stream.
-    failure: Option<Status>,
 }
 
-impl OpenStream {
-    /// The next answers; `None` at the end.
-    async fn next(&mut self) -> Option<Result<peer::ProposeAllResponse, Status>> {
-        loop {
-            if self.messages.is_none() && self.under_way.is_empty() {
-                return self.failure.take().map(Err);
-            }
-            tokio::select! {
-                biased;
-                Some(answer) = self.under_way.next() => return Some(Ok(self.gather(answer))),
-                message = read(&mut self.messages) => {
-                    if let Err(failure) = message.and_then(|message| self.take(message)) {
-                        self.end(failure);
-                    }
-                }
-                _ = &mut self.stopped, if self.messages.is_some() => {
-                    self.end(Status::unavailable("the replica is stopping"));
-                }
-            }
-        }
-    }
+impl Handler for Proposed {
+    /// The leader's queue bounds them.
+    const UNDER_WAY_MAX: usize = usize::MAX;
+    type Request = Result<peer::ProposeAllRequest, Status>;
+    type Answer = peer::ProposalAnswer;
+    type Response = peer::ProposeAllResponse;
+    type Failure = Status;
 
-    /// Proposes what a message has.
-    fn take(&mut self, message: Option<peer::ProposeAllRequest>) -> Result<(), Status> {
-        let Some(message) = message else {
-            self.messages = None;
-            return Ok(());
-        };
+    fn start(&mut self, message: Self::Request) -> Result<Counted<Self::Answer>, Option<Status>> {
+        let message = message?;
         self.caller = message.caller.or_else(|| self.caller.take());
         self.node.parties().check(self.caller.as_ref())?;
-        for proposal in message.proposals {
-            let node = self.node.clone();
-            let answered = async move {
-                let (answers, refused) = match propose(&node, &proposal).await {
-                    Ok(answers) => (answers, String::new()),
-                    Err(status) => (Vec::new(), status.message().to_owned()),
-                };
-                peer::ProposalAnswer { tag: proposal.tag, answers, refused }
-            };
-            self.under_way.push(answered.boxed());
-        }
-        Ok(())
+        let started = message.proposals.into_iter().map(|proposal| answer(self.node.clone(), proposal).boxed());
+        Ok((started.len(), started.collect()))
     }
 
-    /// Reads no further. The stream ends with `failure`.
-    fn end(&mut self, failure: Status) {
-        self.messages = None;
-        self.failure = Some(failure);
+    fn size(answer: &Self::Answer) -> usize {
+        answer.encoded_len()
     }
 
-    /// An answer and what else is ready, until it is enough for a message.
-    fn gather(&mut self, first: peer::ProposalAnswer) -> peer::ProposeAllResponse {
-        let (mut bytes, mut answers) = (first.encoded_len(), vec![first]);
-        while bytes < BYTES_MAX
-            && let Some(Some(answer)) = self.under_way.next().now_or_never()
-        {
-            bytes += answer.encoded_len();
-            answers.push(answer);
-        }
+    fn response(&self, answers: Vec<Self::Answer>) -> Self::Response {
         peer::ProposeAllResponse { answers }
+    }
+
+    fn status(&self, failure: Status) -> Status {
+        failure
     }
 }
 
-/// The next message; never, once nothing more is read.
-async fn read(
-    messages: &mut Option<Streaming<peer::ProposeAllRequest>>,
-) -> Result<Option<peer::ProposeAllRequest>, Status> {
-    match messages {
-        Some(messages) => messages.message().await,
-        None => std::future::pending().await,
-    }
+async fn answer(node: Node, proposal: peer::Proposal) -> CallAnswers<peer::ProposalAnswer> {
+    let (answers, refused) = match propose(&node, &proposal).await {
+        Ok(answers) => (answers, String::new()),
+        Err(status) => (Vec::new(), status.message().to_owned()),
+    };
+    CallAnswers::one(peer::ProposalAnswer { tag: proposal.tag, answers, refused })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use remuda_transport::calls::server::{CallAnswers, Started};
 use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use remuda_wire::v1::report_answer::Answer;
@@ -15,7 +15,7 @@ use super::{AgentService, Report, report_answer};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::brief_header;
-use crate::service::stream::{CallAnswers, StreamCalls};
+use crate::service::stream::StreamCalls;
 use crate::watch::assignments::check_session;
 
 /// The reports of one stream.
@@ -40,11 +40,7 @@ impl StreamCalls for ReportCalls {
         request.reports.len()
     }
 
-    fn start(
-        &self,
-        request: v1::StreamReportsRequest,
-        deadline: Instant,
-    ) -> Vec<BoxFuture<'static, CallAnswers<v1::ReportAnswer>>> {
+    fn start(&self, request: v1::StreamReportsRequest, deadline: Instant) -> Started<v1::ReportAnswer> {
         let (mut started, mut invalid) = (Vec::new(), Vec::new());
         let mut reports = Vec::with_capacity(request.reports.len());
         for v1::TaggedReport { tag, report } in request.reports {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use remuda_registry::Request as Proposal;
+use remuda_transport::calls::server::{CallAnswers, Started};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::lease::renewals_in;
 use remuda_wire::v1::lease_answer::Answer;
@@ -24,7 +24,7 @@ use crate::access;
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::brief_header;
-use crate::service::stream::{CallAnswers, StreamCalls, limits};
+use crate::service::stream::{StreamCalls, limits};
 
 /// The calls of one stream.
 pub(super) struct LeaseCalls {
@@ -77,11 +77,7 @@ impl StreamCalls for LeaseCalls {
         request.calls.len()
     }
 
-    fn start(
-        &self,
-        request: v1::StreamCallsRequest,
-        deadline: Instant,
-    ) -> Vec<BoxFuture<'static, CallAnswers<v1::LeaseAnswer>>> {
+    fn start(&self, request: v1::StreamCallsRequest, deadline: Instant) -> Started<v1::LeaseAnswer> {
         let count = request.calls.len();
         let (mut started, mut invalid) = (Vec::new(), Vec::new());
         let (mut proposals, mut calls) = (Vec::with_capacity(count), Vec::with_capacity(count));

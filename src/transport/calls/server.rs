@@ -1,0 +1,251 @@
+//! Many calls over one gRPC stream: the serving half. Replicas use it for clients, for agents and for followers.
+//!
+//! Calls run as futures of the stream, without tasks or timers of their own, and only while the transport asks for the next
+//! answers. So a caller that does not read answers is not read either, and a dropped stream drops the calls that wait.
+//!
+//! ```text
+//!   messages ──start──> calls under way ──> answers ─┐
+//!       ^                     └─> calls that wait ───┴─> all that are ready, in one message
+//!       └─ read while fewer calls than the bound are under way
+//! ```
+//!
+//! Invariants
+//! * A stream ends by itself only after all calls that it read were answered. So its status concerns only later ones.
+//!
+//! Never here: what a call means.
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use tonic::Status;
+
+use super::MESSAGE_BYTES;
+
+/// Bytes of an answer's tag and length within its message.
+const ANSWER_HEADER: usize = 6;
+
+/// Handles the calls of one stream.
+pub trait Handler: Send + 'static {
+    /// No further message is read while so many calls are under way.
+    const UNDER_WAY_MAX: usize;
+    /// A message of calls, or the error of reading one.
+    type Request: Send + 'static;
+    /// The answer to one call.
+    type Answer: Send + 'static;
+    /// A message of answers.
+    type Response: Send + 'static;
+    /// Why a stream ends early.
+    type Failure: Send + 'static;
+
+    /// Starts the calls of a message. Their futures together answer each of them once.
+    ///
+    /// # Errors
+    /// Nothing more is to be read. `None` where the caller is gone.
+    fn start(&mut self, request: Self::Request) -> Result<Counted<Self::Answer>, Option<Self::Failure>>;
+
+    /// The encoded size of an answer.
+    fn size(answer: &Self::Answer) -> usize;
+
+    /// A message of these answers.
+    fn response(&self, answers: Vec<Self::Answer>) -> Self::Response;
+
+    /// The status with which the stream ends.
+    fn status(&self, failure: Self::Failure) -> Status;
+}
+
+/// Calls under way.
+pub type Started<A> = Vec<BoxFuture<'static, CallAnswers<A>>>;
+
+/// How many calls a message has, and their futures.
+pub type Counted<A> = (usize, Started<A>);
+
+/// The answers to calls that were under way together.
+pub struct CallAnswers<A> {
+    /// One for each call that has ended.
+    pub answers: Vec<A>,
+    /// One for each call that waits. These don't count as under way: the calls that they wait for must get through.
+    pub waiting: Vec<BoxFuture<'static, A>>,
+}
+
+impl<A> CallAnswers<A> {
+    /// The answer to a single call.
+    pub fn one(answer: A) -> Self {
+        Self { answers: vec![answer], waiting: Vec::new() }
+    }
+}
+
+/// Serves a stream until its caller ends it, the handler refuses a message, or `closing` resolves.
+pub fn serve<H: Handler>(
+    handler: H,
+    requests: impl Stream<Item = H::Request> + Send + 'static,
+    closing: impl Future<Output = H::Failure> + Send + 'static,
+) -> BoxStream<'static, Result<H::Response, Status>> {
+    let open = OpenStream {
+        handler,
+        requests: Some(requests.boxed()),
+        closing: closing.boxed(),
+        calls: 0,
+        under_way: FuturesUnordered::new(),
+        waiting: FuturesUnordered::new(),
+        ready: Vec::new(),
+        failure: None,
+    };
+    stream::unfold(open, |mut open| async move { open.next().await.map(|response| (response, open)) }).boxed()
+}
+
+struct OpenStream<H: Handler> {
+    handler: H,
+    /// `None` once nothing more is read.
+    requests: Option<BoxStream<'static, H::Request>>,
+    closing: BoxFuture<'static, H::Failure>,
+    /// Calls in `under_way`.
+    calls: usize,
+    under_way: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
+    waiting: FuturesUnordered<BoxFuture<'static, H::Answer>>,
+    /// Answers for the next message.
+    ready: Vec<H::Answer>,
+    /// Why nothing more is read, unless the caller ended the stream.
+    failure: Option<H::Failure>,
+}
+
+impl<H: Handler> OpenStream<H> {
+    /// The next answers; `None` at the end.
+    async fn next(&mut self) -> Option<Result<H::Response, Status>> {
+        while self.ready.is_empty() {
+            let is_open = self.requests.is_some();
+            if !is_open && self.under_way.is_empty() && self.waiting.is_empty() {
+                return self.failure.take().map(|failure| Err(self.handler.status(failure)));
+            }
+            let read = async { self.requests.as_mut()?.next().await };
+            tokio::select! {
+                biased;
+                Some(ended) = self.under_way.next() => self.take(ended),
+                Some(answer) = self.waiting.next() => self.ready.push(answer),
+                request = read, if is_open && self.calls < H::UNDER_WAY_MAX => self.start(request),
+                failure = &mut self.closing, if is_open => (self.requests, self.failure) = (None, Some(failure)),
+            }
+        }
+        let answers = self.gather();
+        Some(Ok(self.handler.response(answers)))
+    }
+
+    fn start(&mut self, request: Option<H::Request>) {
+        match request.ok_or(None).and_then(|request| self.handler.start(request)) {
+            Ok((calls, started)) => {
+                self.calls += calls;
+                self.under_way.extend(started);
+            }
+            Err(failure) => (self.requests, self.failure) = (None, failure),
+        }
+    }
+
+    fn take(&mut self, ended: CallAnswers<H::Answer>) {
+        self.calls -= ended.answers.len() + ended.waiting.len();
+        self.waiting.extend(ended.waiting);
+        if self.ready.is_empty() {
+            self.ready = ended.answers;
+        } else {
+            self.ready.extend(ended.answers);
+        }
+    }
+
+    /// All answers that are ready, as far as they fit into a message; at least one.
+    fn gather(&mut self) -> Vec<H::Answer> {
+        let (mut count, mut bytes) = (0, 0);
+        loop {
+            if let Some(answer) = self.ready.get(count) {
+                bytes += H::size(answer) + ANSWER_HEADER;
+                if bytes > MESSAGE_BYTES && count > 0 {
+                    break;
+                }
+                count += 1;
+            } else if let Some(Some(ended)) = self.under_way.next().now_or_never() {
+                self.take(ended);
+            } else if let Some(Some(answer)) = self.waiting.next().now_or_never() {
+                self.ready.push(answer);
+            } else {
+                break;
+            }
+        }
+        let left = self.ready.split_off(count);
+        std::mem::replace(&mut self.ready, left)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// A call is answered with the size of its answer, once that is sent. An empty message is refused.
+    struct Sizes;
+
+    impl Handler for Sizes {
+        const UNDER_WAY_MAX: usize = 2;
+        type Request = Vec<oneshot::Receiver<usize>>;
+        type Answer = usize;
+        type Response = Vec<usize>;
+        type Failure = &'static str;
+
+        fn start(&mut self, calls: Self::Request) -> Result<Counted<usize>, Option<&'static str>> {
+            let started = calls.into_iter().map(|call| call.map(|size| CallAnswers::one(size.unwrap())).boxed());
+            Some((started.len(), started.collect())).filter(|(calls, _)| *calls > 0).ok_or(Some("empty"))
+        }
+
+        fn size(answer: &usize) -> usize {
+            *answer
+        }
+
+        fn response(&self, answers: Vec<usize>) -> Vec<usize> {
+            answers
+        }
+
+        fn status(&self, failure: &'static str) -> Status {
+            Status::aborted(failure)
+        }
+    }
+
+    fn answered(size: usize) -> oneshot::Receiver<usize> {
+        let (answer, call) = oneshot::channel();
+        answer.send(size).unwrap();
+        call
+    }
+
+    /// What a stream gives without waiting.
+    fn given(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
+        let next = || Some(stream.next().now_or_never()??.map_err(|status| status.message().to_owned()));
+        std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn answers_leave_together_as_far_as_they_fit() {
+        let (half, large) = (MESSAGE_BYTES / 2, 2 * MESSAGE_BYTES);
+        let calls = [1, half, half, large, 2, 3].map(answered).into();
+        let mut stream = serve(Sizes, stream::iter([calls]), pending());
+        assert_eq!(given(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
+    }
+
+    #[test]
+    fn no_message_is_read_while_too_many_calls_are_under_way() {
+        let ((first, one), (_second, two)) = (oneshot::channel(), oneshot::channel());
+        let mut stream = serve(Sizes, stream::iter([vec![one, two], vec![answered(3)]]), pending());
+        assert_eq!(given(&mut stream), []);
+        first.send(1).unwrap();
+        assert_eq!(given(&mut stream), [Ok(vec![1]), Ok(vec![3])]);
+    }
+
+    #[test]
+    fn a_stream_ends_after_its_calls_are_answered() {
+        for (more, why) in [(vec![vec![], vec![answered(2)]], "empty"), (vec![], "closing")] {
+            let (answer, call) = oneshot::channel();
+            let requests = stream::iter([vec![call]]).chain(stream::iter(more)).chain(stream::pending());
+            let mut stream = serve(Sizes, requests, ready("closing"));
+            assert_eq!(given(&mut stream), []);
+            answer.send(1).unwrap();
+            assert_eq!(given(&mut stream), [Ok(vec![1]), Err(why.to_owned())]);
+        }
+    }
+}
