@@ -4,7 +4,6 @@
 //! against it and reports everything wrong at once. What no single key's form can say stands in the rules here.
 //!
 //! Invariants
-//! * Each field of [`AgentConfig`] and of [`WorkerConfig`] has exactly one row in the schema.
 //! * A port off loopback takes TLS only, unless `insecure` says that plain text is meant.
 //!
 //! Never here: IO other than reading the file and the environment.
@@ -13,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use remuda_daemon::settings::{Form, Key, Schema};
+use remuda_daemon::settings::{Form, Unset};
 use remuda_wire::selector::{is_key, is_value};
 use serde::{Deserialize, Serialize};
 
@@ -96,156 +95,111 @@ const GROUPS: Form = Form::List {
 };
 const UIDS: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
-/// All settings.
-pub const SCHEMA: Schema = Schema { keys: KEYS, prefix: "REMUDA_AGENT__" };
+remuda_daemon::settings! {
+    /// All settings.
+    pub const SCHEMA = "REMUDA_AGENT__";
 
-const KEYS: &[Key] = &[
-    Key::required("endpoints", ENDPOINTS, "Client endpoints of the replicas, each as `[http[s]://]host:port`."),
-    Key::optional(
-        "ca",
-        Form::Path,
-        "Certificates of the CAs that sign replicas, as PEM. The agent then speaks TLS with them, and reads the file \
-         again when it changes. Unset: plain text.",
-    ),
-    Key::optional(
-        "join_file",
-        Form::Path,
-        "File with the access token of an account with role `join`, by which the agent joins a cluster that requires \
-         accounts. It is read when the cluster does not know the agent.",
-    ),
-    Key::required(
-        "state_dir",
-        Form::Path,
-        "Folder for the agent's records and its workers' files. No other agent may use it.",
-    ),
-    Key::with_default(
-        "listen",
-        Form::Address,
-        "127.0.0.1:0",
-        "Address on which clients start jobs on this agent's workers and read their output (gRPC). Port 0 takes a free \
-         one.",
-    ),
-    Key::optional(
-        "advertise",
-        URL,
-        "The `[http[s]://]host:port` at which clients reach `listen`. `https` turns on TLS there also on loopback. Unset: \
-         the address in `listen`.",
-    ),
-    Key::optional("admin", Form::Address, "Address of /metrics, /livez and /readyz. Unset: they are not served."),
-    Key::with_default(
-        "insecure",
-        Form::Flag,
-        "false",
-        "Has `listen` and `admin` take plain text on any address. Otherwise they take TLS on those other than loopback, \
-         with a certificate that the agent makes for itself.",
-    ),
-    Key::with_default(
-        "max_parallel_cleans",
-        CLEANS,
-        "4",
-        "Cleaning runs that may work at the same time. Further ones wait their turn.",
-    ),
-    Key::with_default(
-        "job_output_bytes",
-        OUTPUT,
-        "67108864",
-        "Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest is dropped.",
-    ),
-    Key::with_default(
-        "keep_output_seconds",
-        KEPT,
-        "86400",
-        "How long commands and output of ended jobs are kept for `remuda logs`; 0 keeps none. Together they take at most 16 times \
-         `job_output_bytes`.",
-    ),
-    Key::with_default(
-        "cgroup",
-        CGROUP,
-        "auto",
-        "`auto` runs each job in a cgroup of its own where the host allows it, `off` never does.",
-    ),
-    Key::with_default(
-        "containment",
-        CONTAINMENT,
-        "strongest",
-        "How jobs are kept apart from the host: `own-uid` gives each worker's jobs a user of their own, `namespaces` \
-         each job its own view of processes and files, `strongest` both where the host allows it, `off` neither.",
-    ),
-    Key::optional(
-        "uids_from",
-        UIDS,
-        "First of the 65,536 user ids from which jobs get their users. Unset: the agent picks a range that the host \
-         does not use.",
-    ),
-    Key::optional(
-        "groups",
-        GROUPS,
-        "Groups of the host that jobs with a user of their own are in, by name or number, such as `kvm`, `render` and \
-         `dialout` for devices.",
-    ),
-    Key::optional(
-        "job_processes",
-        PROCESSES,
-        "Processes and threads that one worker's jobs may have together, where they have a user of their own. Unset: 256 \
-         for each core, and at least 4096.",
-    ),
-    Key::optional(
-        "job_memory_bytes",
-        MEMORY,
-        "Bytes of memory that one worker's job may have, swap included. Above that the kernel kills its largest process, \
-         and no other job's. Unset: the host's.",
-    ),
-    Key::optional(
-        "env",
-        Form::Table,
-        "Variables for all jobs, such as HTTPS_PROXY = \"http://proxy:3128\". What the caller of a job sets wins over them.",
-    ),
-    Key::with_default(
-        "exit_with_parent",
-        Form::Flag,
-        "false",
-        "Ends all jobs and stops the agent when its standard input closes, for parents that hold it open.",
-    ),
-    Key::with_default(
-        "drain",
-        Form::Flag,
-        "false",
-        "Ends all jobs when the agent stops. Otherwise they go on, and the next agent takes them over.",
-    ),
-    Key::with_default(
-        "on_stop",
-        ON_STOP,
-        "leave",
-        "What becomes of the workers when the agent stops: with `leave` they wait for the next agent, with `finish` they get \
-         no new jobs, finish those that they have, and are retired.",
-    ),
-    Key::with_default(
-        "finish_seconds",
-        FINISH,
-        "3600",
-        "Seconds that jobs have to finish with `on_stop = \"finish\"`. Then their leases are ended.",
-    ),
-    Key::optional(
-        "supervisor",
-        Form::Path,
-        "Program that supervises jobs. Unset: `remuda-supervisor` beside this executable, or else this executable.",
-    ),
-    Key::optional("workers", Form::Tables, "Workers of this host, one table each. There must be at least one."),
-    Key::required("workers.pool", ID, "Id of the worker's pool."),
-    Key::required("workers.name", ID, "Name of the worker, unique among this agent's workers."),
-    Key::optional(
-        "workers.labels",
-        Form::Table,
-        "Labels by which acquires select workers, such as gpu = \"a100\". host, os and arch are set by default.",
-    ),
-    Key::optional(
-        "workers.annotations",
-        Form::Table,
-        "Information about this worker, such as a serial number. Acquires cannot select by it.",
-    ),
-    Key::optional("workers.groups", GROUPS, "Further groups for this worker's jobs."),
-    Key::optional("workers.env", Form::Table, "Variables for this worker's jobs. They win over those in `env`."),
-];
+    /// All settings of one agent.
+    #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct AgentConfig in "" {
+        /// Client endpoints of the replicas, each as `[http[s]://]host:port`.
+        #[serde(default)]
+        endpoints: Vec<String> = ENDPOINTS, Unset::Refused;
+        /// Certificates of the CAs that sign replicas, as PEM. The agent then speaks TLS with them, and reads the file
+        /// again when it changes. Unset: plain text.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ca: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// File with the access token of an account with role `join`, by which the agent joins a cluster that requires
+        /// accounts. It is read when the cluster does not know the agent.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        join_file: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Folder for the agent's records and its workers' files. No other agent may use it.
+        #[serde(default)]
+        state_dir: PathBuf = Form::Path, Unset::Refused;
+        /// Address on which clients start jobs on this agent's workers and read their output (gRPC). Port 0 takes a
+        /// free one.
+        listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
+        /// The `[http[s]://]host:port` at which clients reach `listen`. `https` turns on TLS there also on loopback.
+        /// Unset: the address in `listen`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        advertise: Option<String> = URL, Unset::Allowed;
+        /// Address of /metrics, /livez and /readyz. Unset: they are not served.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        admin: Option<SocketAddr> = Form::Address, Unset::Allowed;
+        /// Has `listen` and `admin` take plain text on any address. Otherwise they take TLS on those other than
+        /// loopback, with a certificate that the agent makes for itself.
+        insecure: bool = Form::Flag, Unset::Default("false");
+        /// Cleaning runs that may work at the same time. Further ones wait their turn.
+        max_parallel_cleans: u32 = CLEANS, Unset::Default("4");
+        /// Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest
+        /// is dropped.
+        job_output_bytes: u64 = OUTPUT, Unset::Default("67108864");
+        /// How long commands and output of ended jobs are kept for `remuda logs`; 0 keeps none. Together they take at
+        /// most 16 times `job_output_bytes`.
+        keep_output_seconds: u64 = KEPT, Unset::Default("86400");
+        /// `auto` runs each job in a cgroup of its own where the host allows it, `off` never does.
+        cgroup: CgroupMode = CGROUP, Unset::Default("auto");
+        /// How jobs are kept apart from the host: `own-uid` gives each worker's jobs a user of their own, `namespaces`
+        /// each job its own view of processes and files, `strongest` both where the host allows it, `off` neither.
+        containment: ContainmentMode = CONTAINMENT, Unset::Default("strongest");
+        /// First of the 65,536 user ids from which jobs get their users. Unset: the agent picks a range that the host
+        /// does not use.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        uids_from: Option<u32> = UIDS, Unset::Allowed;
+        /// Groups of the host that jobs with a user of their own are in, by name or number, such as `kvm`, `render` and
+        /// `dialout` for devices.
+        #[serde(default)]
+        groups: Vec<String> = GROUPS, Unset::Allowed;
+        /// Processes and threads that one worker's jobs may have together, where they have a user of their own. Unset:
+        /// 256 for each core, and at least 4096.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        job_processes: Option<u64> = PROCESSES, Unset::Allowed;
+        /// Bytes of memory that one worker's job may have, swap included. Above that the kernel kills its largest
+        /// process, and no other job's. Unset: the host's.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        job_memory_bytes: Option<u64> = MEMORY, Unset::Allowed;
+        /// Variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". What the caller of a job sets wins over
+        /// them.
+        #[serde(default)]
+        env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Ends all jobs and stops the agent when its standard input closes, for parents that hold it open.
+        exit_with_parent: bool = Form::Flag, Unset::Default("false");
+        /// Ends all jobs when the agent stops. Otherwise they go on, and the next agent takes them over.
+        drain: bool = Form::Flag, Unset::Default("false");
+        /// What becomes of the workers when the agent stops: with `leave` they wait for the next agent, with `finish`
+        /// they get no new jobs, finish those that they have, and are retired.
+        on_stop: OnStop = ON_STOP, Unset::Default("leave");
+        /// Seconds that jobs have to finish with `on_stop = "finish"`. Then their leases are ended.
+        finish_seconds: u64 = FINISH, Unset::Default("3600");
+        /// Program that supervises jobs. Unset: `remuda-supervisor` beside this executable, or else this executable.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        supervisor: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Workers of this host, one table each. There must be at least one.
+        #[serde(default)]
+        workers: Vec<WorkerConfig> = Form::Tables, Unset::Allowed;
+    }
+
+    /// One worker of this host.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct WorkerConfig in "workers." {
+        /// Id of the worker's pool.
+        pool: String = ID, Unset::Refused;
+        /// Name of the worker, unique among this agent's workers.
+        name: String = ID, Unset::Refused;
+        /// Labels by which acquires select workers, such as gpu = "a100". host, os and arch are set by default.
+        #[serde(default)]
+        labels: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Information about this worker, such as a serial number. Acquires cannot select by it.
+        #[serde(default)]
+        annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Further groups for this worker's jobs.
+        #[serde(default)]
+        groups: Vec<String> = GROUPS, Unset::Allowed;
+        /// Variables for this worker's jobs. They win over those in `env`.
+        #[serde(default)]
+        env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+    }
+}
 
 /// Whether jobs run in cgroups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -294,96 +248,6 @@ pub enum OnStop {
     Leave,
     /// They finish their jobs and are retired.
     Finish,
-}
-
-/// One worker of this host.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct WorkerConfig {
-    /// Its pool's id.
-    pub pool: String,
-    /// Its name, unique among this agent's workers.
-    pub name: String,
-    /// Groups of its jobs, beyond those of all.
-    #[serde(default)]
-    pub groups: Vec<String>,
-    /// What selectors match.
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-    /// What is unique to it.
-    #[serde(default)]
-    pub annotations: BTreeMap<String, String>,
-    /// Variables of its jobs, before those of all.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-}
-
-/// The configuration; the fields are the schema's keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AgentConfig {
-    /// Client endpoints of the replicas, `http://host:port`.
-    #[serde(default)]
-    pub endpoints: Vec<String>,
-    /// The CAs that sign replicas; none speaks plain text with them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ca: Option<PathBuf>,
-    /// The token by which it joins.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub join_file: Option<PathBuf>,
-    /// The agent's own folder.
-    #[serde(default)]
-    pub state_dir: PathBuf,
-    /// Where executions are served.
-    pub listen: SocketAddr,
-    /// The same as others reach it; none takes the address that was bound.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub advertise: Option<String>,
-    /// Where metrics are served.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub admin: Option<SocketAddr>,
-    /// Plain text off loopback is meant.
-    pub insecure: bool,
-    /// Cleaning runs at work at once.
-    pub max_parallel_cleans: u32,
-    /// Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest are
-    /// dropped.
-    pub job_output_bytes: u64,
-    /// Seconds for which commands and output of ended jobs are kept.
-    pub keep_output_seconds: u64,
-    /// Whether jobs run in cgroups.
-    pub cgroup: CgroupMode,
-    /// What jobs are kept in.
-    pub containment: ContainmentMode,
-    /// The first of the user ids for jobs; none takes free ones.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub uids_from: Option<u32>,
-    /// Groups of all jobs that have a user of their own.
-    #[serde(default)]
-    pub groups: Vec<String>,
-    /// Processes and threads of one worker's jobs; none goes by the host's cores.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub job_processes: Option<u64>,
-    /// Bytes of memory of one worker's job; none for the host's.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub job_memory_bytes: Option<u64>,
-    /// Standard input is the parent's pipe: at its end jobs are ended and the agent stops.
-    pub exit_with_parent: bool,
-    /// Jobs are ended when the agent stops; otherwise they go on and the next agent finds them.
-    pub drain: bool,
-    /// What becomes of the workers when the agent stops.
-    pub on_stop: OnStop,
-    /// Seconds that jobs have to finish, where they may.
-    pub finish_seconds: u64,
-    /// The program run as a job's supervisor; none takes `remuda-supervisor` beside this executable, or this executable.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub supervisor: Option<PathBuf>,
-    /// Variables of all jobs.
-    #[serde(default)]
-    pub env: BTreeMap<String, String>,
-    /// The workers of this host.
-    #[serde(default)]
-    pub workers: Vec<WorkerConfig>,
 }
 
 /// The defaults, without what must be set: a start for those who make one in code.

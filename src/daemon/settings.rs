@@ -60,23 +60,6 @@ pub enum Unset {
     Allowed,
 }
 
-impl Key {
-    /// A key that must be set.
-    pub const fn required(path: &'static str, form: Form, meaning: &'static str) -> Self {
-        Self { path, form, unset: Unset::Refused, meaning }
-    }
-
-    /// A key with a default.
-    pub const fn with_default(path: &'static str, form: Form, default: &'static str, meaning: &'static str) -> Self {
-        Self { path, form, unset: Unset::Default(default), meaning }
-    }
-
-    /// A key that may be absent.
-    pub const fn optional(path: &'static str, form: Form, meaning: &'static str) -> Self {
-        Self { path, form, unset: Unset::Allowed, meaning }
-    }
-}
-
 /// All settings of one kind of process.
 #[derive(Debug, Clone, Copy)]
 pub struct Schema {
@@ -84,6 +67,44 @@ pub struct Schema {
     pub keys: &'static [Key],
     /// What its variables begin with, up to the two underscores: `REMUDA_SERVER__` + `RAFT__HEARTBEAT_MS`.
     pub prefix: &'static str,
+}
+
+/// Declares settings once: a [`Schema`], and the structs that it fills.
+///
+/// A field is `name: Type = form, unset;`. Its comment is the key's meaning, which users read in the reference. `in` gives what the
+/// keys of a struct begin with. The fields after `..` hold other structs, and are no keys.
+#[macro_export]
+macro_rules! settings {
+    (
+        $(#[$about:meta])* pub const $schema:ident = $variables:literal;
+        $(
+            $(#[$attribute:meta])*
+            pub struct $name:ident in $section:literal {
+                $($(#[doc = $doc:literal])+ $(#[serde $serde:tt])? $field:ident: $type:ty = $form:expr, $unset:expr;)*
+                $(.. $($(#[$inner_attribute:meta])* $inner:ident: $inner_type:ty;)+)?
+            }
+        )+
+    ) => {
+        $(#[$about])*
+        pub const $schema: $crate::settings::Schema = $crate::settings::Schema {
+            prefix: $variables,
+            keys: &[$($($crate::settings::Key {
+                path: concat!($section, stringify!($field)),
+                form: $form,
+                unset: $unset,
+                meaning: concat!($($doc),+).trim_ascii(),
+            },)*)+],
+        };
+        $(
+            $(#[$attribute])*
+            #[serde(deny_unknown_fields)]
+            #[allow(rustdoc::bare_urls, reason = "the comments are texts for users")]
+            pub struct $name {
+                $($(#[doc = $doc])+ $(#[serde $serde])? pub $field: $type,)*
+                $($($(#[$inner_attribute])* pub $inner: $inner_type,)+)?
+            }
+        )+
+    };
 }
 
 /// Where settings come from, in the order in which they lie over each other.

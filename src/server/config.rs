@@ -14,54 +14,212 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_transport::ReplicaFiles;
+use remuda_daemon::settings::{Form, Unset};
+use remuda_transport::{REPLICA_NAME, ReplicaFiles, is_replica_name};
 use serde::{Deserialize, Deserializer};
 
-mod keys;
-
-pub use keys::SCHEMA;
 pub use remuda_daemon::settings::{ConfigError, Sources};
 
-/// All settings of one replica.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ServerConfig {
-    /// This replica's id in `cluster`, where it is given.
-    pub replica_id: Option<u64>,
-    /// Where everything durable lives.
-    pub data_dir: PathBuf,
-    /// The founders, the same text on every replica.
-    #[serde(deserialize_with = "members")]
-    pub cluster: BTreeMap<u64, MemberAddress>,
-    /// Form a cluster if there is none.
-    pub bootstrap: bool,
-    /// Take plain text off loopback, and beside TLS.
-    pub insecure: bool,
-    /// Serve gRPC reflection on the client port.
-    pub reflection: bool,
+const ENDPOINT: Form = Form::Text(|text| {
+    let good = text.is_empty() || endpoint(text).is_some();
+    if good { Ok(()) } else { Err(format!("must be an endpoint of the form host:port, not {text:?}")) }
+});
+const REPLICAS: Form = Form::Text(|text| {
+    let form = "must be a DNS name with a dot that no host has";
+    is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
+});
+/// A member holds commas, so that spaces stand between two.
+const MEMBERS: Form = Form::List { between: &[' '], check: |list| member_list(list).map(|_| ()) };
+
+/// Names without a port.
+const HOSTS: Form = Form::List {
+    between: &[','],
+    check: |list| match list.iter().find(|text| !is_host(text)) {
+        Some(wrong) => Err(format!("must hold names of hosts without a port, not {wrong:?}")),
+        None => Ok(()),
+    },
+};
+
+remuda_daemon::settings! {
+    /// All settings.
+    pub const SCHEMA = "REMUDA_SERVER__";
+
+    /// All settings of one replica.
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct ServerConfig in "" {
+        /// Id of this replica in `cluster`. Only needed where `cluster` names it by another address than it advertises;
+        /// leave it out on a replica that joins later.
+        replica_id: Option<u64> = Form::Number { min: 1, max: u32::MAX as u64 }, Unset::Allowed;
+        /// Folder for everything that this replica stores. No other replica may use it.
+        data_dir: PathBuf = Form::Path, Unset::Refused;
+        /// The replicas that form the cluster at the first start, the same list on each, as
+        /// `id=host:peerport[,[host:]clientport]`. Later a replica only looks for the others there, so addresses may
+        /// change.
+        #[serde(deserialize_with = "members")]
+        cluster: BTreeMap<u64, MemberAddress> = MEMBERS, Unset::Refused;
+        /// Whether the replicas of `cluster` form a new cluster if all of them have an empty disk. With `false` they
+        /// wait for one that is restored: set it after the first start where all disks can be lost at once.
+        bootstrap: bool = Form::Flag, Unset::Default("true");
+        /// Allows plain text on addresses other than loopback. With `[tls]` ports take both, while a running cluster
+        /// moves to TLS; without it nothing is encrypted.
+        insecure: bool = Form::Flag, Unset::Default("false");
+        /// Serves gRPC reflection on the client port, for tools such as grpcurl.
+        reflection: bool = Form::Flag, Unset::Default("true");
+        ..
+        /// Who may call.
+        #[serde(default)]
+        access: AccessSettings;
+        /// Where this replica listens.
+        listen: Listen;
+        /// The endpoints that this replica advertises.
+        advertise: Advertise;
+        /// Certificates.
+        tls: TlsSettings;
+        /// Replication.
+        raft: RaftSettings;
+        /// Disk.
+        storage: StorageSettings;
+        /// Scheduled backups.
+        backup: BackupSettings;
+        /// Agents' sessions.
+        agents: AgentSettings;
+        /// Watches.
+        watch: WatchSettings;
+        /// The console in the browser.
+        console: ConsoleSettings;
+        /// The end.
+        shutdown: ShutdownSettings;
+    }
+
     /// Who may call.
-    #[serde(default)]
-    pub access: AccessSettings,
-    /// Where this replica listens.
-    pub listen: Listen,
-    /// The endpoints that this replica advertises.
-    pub advertise: Advertise,
-    /// Certificates.
-    pub tls: TlsSettings,
+    #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+    pub struct AccessSettings in "access." {
+        /// Whether callers need an account. Unset: yes, unless `listen.client` is a loopback address or `insecure` is
+        /// true. Set it on all replicas, and make the first account before.
+        required: Option<bool> = Form::Flag, Unset::Allowed;
+    }
+
+    /// Listeners.
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct Listen in "listen." {
+        /// Address on which clients and agents call this replica (gRPC).
+        client: SocketAddr = Form::Address, Unset::Default("127.0.0.1:7400");
+        /// Address on which the other replicas call this one (gRPC).
+        peer: SocketAddr = Form::Address, Unset::Default("127.0.0.1:7401");
+        /// Address of the HTTP pages for operators: /console/, /metrics, /livez, /readyz, /version, /digest and /log.
+        admin: SocketAddr = Form::Address, Unset::Default("127.0.0.1:7402");
+    }
+
+    /// Advertised endpoints; empty ones follow from `cluster` and `listen`.
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct Advertise in "advertise." {
+        /// The `host:port` at which clients and agents reach this replica. Empty: the one in `cluster`, or else
+        /// `listen.client`, with the host of `cluster` if that is `0.0.0.0` or `[::]`.
+        client: String = ENDPOINT, Unset::Default("");
+        /// The `host:port` at which the other replicas reach this one. Empty: the one in `cluster`.
+        peer: String = ENDPOINT, Unset::Default("");
+    }
+
+    /// Certificates, as PEM files.
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct TlsSettings in "tls." {
+        /// Certificate of this replica, followed by those between it and its CA, as PEM. `remuda cert replica` makes
+        /// one. All files here are read again when they change. Unset: no TLS.
+        cert: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Key of `tls.cert`, as PEM.
+        key: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Certificates of the CAs that sign replicas, as PEM.
+        ca: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Another certificate for clients and operators, such as one of a public CA. Unset: `tls.cert`.
+        client_cert: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Key of `tls.client_cert`.
+        client_key: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// DNS name that the certificates of all replicas have, and no other certificate of their CA. Clusters that
+        /// share a CA need different ones.
+        peer_name: String = REPLICAS, Unset::Default(REPLICA_NAME);
+    }
+
     /// Replication.
-    pub raft: RaftSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct RaftSettings in "raft." {
+        /// Milliseconds between the leader's heartbeats to its followers.
+        heartbeat_ms: u64 = Form::Number { min: 10, max: 10_000 }, Unset::Default("100");
+        /// Shortest time in milliseconds without a heartbeat after which a follower starts an election. Smaller values
+        /// replace a dead leader sooner; on a slow network or disk they cause needless elections.
+        election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("200");
+        /// Longest such time in milliseconds; each follower draws its own between the two. After twice this time
+        /// without contact to a majority a leader refuses writes.
+        election_max_ms: u64 = Form::Number { min: 60, max: 120_000 }, Unset::Default("400");
+        /// Log entries between two snapshots. Larger values mean fewer snapshots and a longer log on disk.
+        snapshot_entries: u64 = Form::Number { min: 10, max: 100_000_000 }, Unset::Default("200000");
+        /// Log entries kept although a snapshot covers them. A follower that is further behind receives a whole
+        /// snapshot.
+        log_keep_entries: u64 = Form::Number { min: 0, max: 100_000_000 }, Unset::Default("100000");
+        /// Computes a checksum of the state after every log entry, which /digest and /log show. `false` saves processor
+        /// time: there is one only after every 10,000 entries and every 10 minutes.
+        entry_digests: bool = Form::Flag, Unset::Default("true");
+    }
+
     /// Disk.
-    pub storage: StorageSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct StorageSettings in "storage." {
+        /// Free disk space in bytes below which this replica refuses calls that acquire or register workers, and writes
+        /// no snapshots. It still takes renewals and returns.
+        disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
+    }
+
     /// Scheduled backups.
-    pub backup: BackupSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct BackupSettings in "backup." {
+        /// Folder into which this replica writes backups of its own. It must exist, may be a mount, and several
+        /// replicas may use it. Unset: there are no scheduled backups.
+        dir: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// Minutes between two scheduled backups.
+        every_minutes: u64 = Form::Number { min: 1, max: 525_600 }, Unset::Default("60");
+        /// Scheduled backups kept in `backup.dir`; this replica deletes older ones.
+        keep: usize = Form::Number { min: 1, max: 1_000_000 }, Unset::Default("48");
+    }
+
     /// Agents' sessions.
-    pub agents: AgentSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct AgentSettings in "agents." {
+        /// Shortest heartbeat interval in milliseconds that agents are given. The interval grows with the number of
+        /// agents; an agent counts as lost after three intervals, and after 5 seconds at the earliest.
+        heartbeat_min_ms: u64 = Form::Number { min: 100, max: 60_000 }, Unset::Default("1000");
+        /// Longest heartbeat interval in milliseconds for agents.
+        heartbeat_max_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("10000");
+    }
+
     /// Watches.
-    pub watch: WatchSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct WatchSettings in "watch." {
+        /// Recent events kept in memory for watchers. Older ones are read from disk.
+        ring_events: usize = Form::Number { min: 16, max: 10_000_000 }, Unset::Default("100000");
+        /// Revisions that a watcher may fall behind before its stream ends with SLOW_CONSUMER. It can resume from
+        /// there.
+        lag_messages_max: usize = Form::Number { min: 16, max: 1_000_000 }, Unset::Default("1024");
+    }
+
     /// The console in the browser.
-    pub console: ConsoleSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct ConsoleSettings in "console." {
+        /// Whether the console takes orders from people who have not signed in. Whoever reaches `listen.admin` can then
+        /// give them, unless accounts are required.
+        write: bool = Form::Flag, Unset::Default("false");
+        /// Further names under which browsers open the console, such as that of a proxy. Without them it answers to
+        /// loopback addresses and the names that this replica advertises.
+        #[serde(default)]
+        hosts: Vec<String> = HOSTS, Unset::Allowed;
+    }
+
     /// The end.
-    pub shutdown: ShutdownSettings,
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    pub struct ShutdownSettings in "shutdown." {
+        /// Milliseconds that a stopping leader may take to hand leadership to another replica.
+        transfer_ms: u64 = Form::Number { min: 0, max: 60_000 }, Unset::Default("5000");
+        /// Milliseconds that the whole shutdown may take, `shutdown.transfer_ms` included. Open calls are dropped then.
+        deadline_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("15000");
+    }
 }
 
 /// One member of the cluster as the configuration names it.
@@ -71,54 +229,6 @@ pub struct MemberAddress {
     pub peer: String,
     /// `host:port` for clients, where it is given.
     pub client: Option<String>,
-}
-
-/// Who may call.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AccessSettings {
-    /// Only accounts; unset: where others than this machine can connect, and `insecure` does not say that this is meant.
-    pub required: Option<bool>,
-}
-
-/// Listeners.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Listen {
-    /// gRPC for clients and agents.
-    pub client: SocketAddr,
-    /// gRPC for peers.
-    pub peer: SocketAddr,
-    /// HTTP for operators.
-    pub admin: SocketAddr,
-}
-
-/// Advertised endpoints; empty ones follow from `cluster` and `listen`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Advertise {
-    /// `host:port` for clients.
-    pub client: String,
-    /// `host:port` for peers.
-    pub peer: String,
-}
-
-/// Certificates, as PEM files.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TlsSettings {
-    /// This replica's.
-    pub cert: Option<PathBuf>,
-    /// Its key.
-    pub key: Option<PathBuf>,
-    /// The CAs that sign replicas.
-    pub ca: Option<PathBuf>,
-    /// Another one for clients and operators.
-    pub client_cert: Option<PathBuf>,
-    /// Its key.
-    pub client_key: Option<PathBuf>,
-    /// The name that the certificates of all replicas have.
-    pub peer_name: String,
 }
 
 impl TlsSettings {
@@ -152,85 +262,6 @@ impl TlsSettings {
         }
         found
     }
-}
-
-/// Replication.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RaftSettings {
-    /// The leader's sign of life.
-    pub heartbeat_ms: u64,
-    /// A follower stands for election after at least this long without one.
-    pub election_min_ms: u64,
-    /// And after at most this long; the leader's lease.
-    pub election_max_ms: u64,
-    /// A snapshot after this many entries.
-    pub snapshot_entries: u64,
-    /// Entries kept after a snapshot, for followers that are a little behind.
-    pub log_keep_entries: u64,
-    /// Compute the state's digest after each entry.
-    pub entry_digests: bool,
-}
-
-/// Disk.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StorageSettings {
-    /// Below this much free space acquires, registrations and waits are refused.
-    pub disk_reserve_bytes: u64,
-}
-
-/// Scheduled backups.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BackupSettings {
-    /// Where they are written; without it there are none.
-    pub dir: Option<PathBuf>,
-    /// Time between two.
-    pub every_minutes: u64,
-    /// How many are kept.
-    pub keep: usize,
-}
-
-/// Agents' sessions.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AgentSettings {
-    /// The shortest heartbeat interval that agents are given.
-    pub heartbeat_min_ms: u64,
-    /// The longest.
-    pub heartbeat_max_ms: u64,
-}
-
-/// Watches.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct WatchSettings {
-    /// Recent events kept in memory.
-    pub ring_events: usize,
-    /// A watcher this many messages behind is ended.
-    pub lag_messages_max: usize,
-}
-
-/// The console in the browser.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ConsoleSettings {
-    /// It may change something.
-    pub write: bool,
-    /// Further names under which browsers reach it.
-    #[serde(default)]
-    pub hosts: Vec<String>,
-}
-
-/// The end.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ShutdownSettings {
-    /// For handing leadership over.
-    pub transfer_ms: u64,
-    /// For everything, the transfer included.
-    pub deadline_ms: u64,
 }
 
 impl ServerConfig {

@@ -158,37 +158,6 @@ fn every_key_refuses_a_value_of_another_form_and_names_its_line() {
 }
 
 #[test]
-fn the_schema_is_the_struct() {
-    let worker = WorkerConfig {
-        pool: "p".into(),
-        name: "n".into(),
-        labels: [("a".into(), "b".into())].into(),
-        annotations: [("a".into(), "b".into())].into(),
-        groups: vec!["kvm".into()],
-        env: [("A".into(), "b".into())].into(),
-    };
-    let config = AgentConfig {
-        ca: Some("ca.pem".into()),
-        join_file: Some("join".into()),
-        advertise: Some("http://h:1".into()),
-        admin: Some(SocketAddr::from(([127, 0, 0, 1], 1))),
-        supervisor: Some("/bin/x".into()),
-        uids_from: Some(1 << 20),
-        job_processes: Some(1 << 10),
-        job_memory_bytes: Some(1 << 30),
-        workers: vec![worker],
-        ..AgentConfig::default()
-    };
-    let json = serde_json::to_value(&config).unwrap();
-    let mut fields: Vec<String> = json.as_object().unwrap().keys().cloned().collect();
-    fields.extend(json["workers"][0].as_object().unwrap().keys().map(|name| format!("workers.{name}")));
-    let mut keys: Vec<&str> = SCHEMA.keys.iter().map(|key| key.path).collect();
-    fields.sort();
-    keys.sort_unstable();
-    assert_eq!(fields, keys);
-}
-
-#[test]
 fn settings_of_release_0_1_0_are_accepted() {
     let text = r#"
 endpoints = ["http://127.0.0.1:7400"]

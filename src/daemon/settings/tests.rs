@@ -6,24 +6,29 @@ const fn even(text: &str) -> Result<(), String> {
     if text.len().is_multiple_of(2) { Ok(()) } else { Err(String::new()) }
 }
 
+const fn key(path: &'static str, form: Form, unset: Unset, meaning: &'static str) -> Key {
+    Key { path, form, unset, meaning }
+}
+
 const SCHEMA: Schema = Schema {
     prefix: "TRIAL__",
     keys: &[
-        Key::required("id", Form::Number { min: 1, max: 99 }, "who it is"),
-        Key::with_default("net.address", Form::Address, "127.0.0.1:1", "where it listens"),
-        Key::with_default("net.open", Form::Flag, "false", "whether it is open to all"),
-        Key::with_default("mode", Form::Word(&["fast", "safe"]), "safe", "how it works"),
-        Key::optional("folder", Form::Path, "where it is"),
-        Key::optional("word", Form::Text(even), "an even word"),
-        Key::optional(
+        key("id", Form::Number { min: 1, max: 99 }, Unset::Refused, "who it is"),
+        key("net.address", Form::Address, Unset::Default("127.0.0.1:1"), "where it listens"),
+        key("net.open", Form::Flag, Unset::Default("false"), "whether it is open to all"),
+        key("mode", Form::Word(&["fast", "safe"]), Unset::Default("safe"), "how it works"),
+        key("folder", Form::Path, Unset::Allowed, "where it is"),
+        key("word", Form::Text(even), Unset::Allowed, "an even word"),
+        key(
             "list",
             Form::List { between: &[' ', ','], check: |list| if list.len() < 3 { Ok(()) } else { Err("long".into()) } },
+            Unset::Allowed,
             "a short list",
         ),
-        Key::optional("labels", Form::Table, "any words"),
-        Key::optional("rows", Form::Tables, "rows"),
-        Key::required("rows.name", Form::Text(even), "a row's name"),
-        Key::optional("rows.size", Form::Number { min: 0, max: 9 }, "a row's size"),
+        key("labels", Form::Table, Unset::Allowed, "any words"),
+        key("rows", Form::Tables, Unset::Allowed, "rows"),
+        key("rows.name", Form::Text(even), Unset::Refused, "a row's name"),
+        key("rows.size", Form::Number { min: 0, max: 9 }, Unset::Allowed, "a row's size"),
     ],
 };
 

@@ -191,12 +191,6 @@ fn every_required_key_is_missed() {
     assert_eq!(missed, required);
 }
 
-/// The schema and the struct cannot drift apart: with all defaults the struct is filled, and it denies unknown fields.
-#[test]
-fn the_schema_fills_the_struct() {
-    assert!(load(GOOD, &[], &[]).is_ok());
-}
-
 #[test]
 fn settings_of_release_0_1_0_are_accepted() {
     let text = r#"
