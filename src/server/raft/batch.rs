@@ -33,7 +33,7 @@ use openraft::raft::ClientWriteResult;
 use remuda_registry::frame::FrameError;
 use remuda_registry::limits::FRAME_COMMANDS_MAX;
 use remuda_registry::{EncodedRequests, Frame, Request, Revision};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::Raft;
 use super::clock::{Clock, Stamp, TICK};
@@ -44,11 +44,9 @@ use crate::propose::{Committed, ProposeError, Proposed};
 
 mod groups;
 mod pipeline;
-mod queue;
 
 use groups::{Part, group, group_frame};
 use pipeline::{Place, Places};
-use queue::{Queue, SendError, Sender, queue};
 
 /// Commands that may wait in the queue: above that callers are refused at once, instead of after their deadline.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
@@ -70,7 +68,11 @@ struct QueueItem {
     deadline: Instant,
     /// Where their answers go.
     answer: Caller,
+    /// Their part of [`QUEUE_COMMANDS_MAX`].
+    _room: OwnedSemaphorePermit,
 }
+
+type Queue = mpsc::UnboundedReceiver<QueueItem>;
 
 /// Who waits for a group: one answer per command, in their order.
 struct Caller {
@@ -88,17 +90,19 @@ impl Caller {
 /// The sending end of the queue.
 #[derive(Clone)]
 pub struct Batcher {
-    queue: Sender,
+    queue: mpsc::UnboundedSender<QueueItem>,
+    /// Bounds the queue: one permit for each command.
+    room: Arc<Semaphore>,
     metrics: RaftMetrics,
 }
 
 impl Batcher {
     /// Starts the task that drains the queue. It ends when the last handle is dropped.
     pub fn start(raft: Raft, clock: Arc<Clock>, metrics: RaftMetrics) -> Batcher {
-        let (sender, queue) = queue();
+        let (sender, queue) = mpsc::unbounded_channel();
         let writer = FrameWriter { raft, clock, metrics: metrics.clone() };
         tokio::spawn(run(writer, queue));
-        Batcher { queue: sender, metrics }
+        Batcher { queue: sender, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
     }
 
     /// Queues `requests` in their order and waits for their answers until `deadline`.
@@ -158,13 +162,13 @@ impl Batcher {
             }
         };
         let count = requests.count();
+        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(count as u32) else {
+            return (count, Err(not_accepted("the leader's queue is full")));
+        };
         let (answers, wait) = oneshot::channel();
-        let sent = self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers } });
-        let sent = sent.map_err(|rejected| match rejected {
-            SendError::Full => not_accepted("the leader's queue is full"),
-            SendError::Closed => not_accepted("the replica is stopping"),
-        });
-        (count, sent.map(|()| wait))
+        let sent =
+            self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers }, _room: room });
+        (count, sent.map(|()| wait).map_err(|_| not_accepted("the replica is stopping")))
     }
 }
 
@@ -180,7 +184,7 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
     let mut gathered: VecDeque<QueueItem> = VecDeque::with_capacity(FRAME_COMMANDS_MAX);
     loop {
         if gathered.is_empty() {
-            let Some(item) = queue.next().await else { return };
+            let Some(item) = queue.recv().await else { return };
             gathered.push_back(item);
         }
         let Some(place) = places.next(&writer.clock, &mut queue, &mut gathered).await else {

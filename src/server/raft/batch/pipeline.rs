@@ -17,8 +17,7 @@ use remuda_registry::limits::FRAME_COMMANDS_MAX;
 use tokio::sync::Notify;
 use tokio::time::Interval;
 
-use super::QueueItem;
-use super::queue::Queue;
+use super::{Queue, QueueItem};
 use crate::raft::clock::{Clock, TICK};
 use crate::ticks;
 
@@ -49,6 +48,15 @@ struct Load {
     commands: usize,
 }
 
+/// Why a frame cannot go yet.
+#[derive(Debug, PartialEq, Eq)]
+enum Lack {
+    /// All places are taken.
+    Place,
+    /// It has fewer commands than are under way.
+    Commands,
+}
+
 /// A frame's place, until it is answered.
 pub(super) struct Place {
     pipeline: Arc<Pipeline>,
@@ -74,15 +82,21 @@ impl Places {
             if self.term != Some(term) {
                 (self.term, self.pipeline) = (Some(term), Arc::default());
             }
-            let commands = queue.gather(gathered).min(FRAME_COMMANDS_MAX);
-            let lacks = match Pipeline::enter(&self.pipeline, commands) {
+            let mut commands: usize = gathered.iter().map(|item| item.requests.count()).sum();
+            while commands < FRAME_COMMANDS_MAX
+                && let Ok(item) = queue.try_recv()
+            {
+                commands += item.requests.count();
+                gathered.push_back(item);
+            }
+            let lack = match Pipeline::enter(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
                 Ok(place) => return Some(place),
-                Err(lacks) => lacks,
+                Err(lack) => lack,
             };
             tokio::select! {
                 biased;
                 () = self.pipeline.freed.notified() => {}
-                () = queue.holds(lacks) => {}
+                Some(item) = queue.recv(), if lack == Lack::Commands => gathered.push_back(item),
                 _ = self.looks.tick() => {}
             }
         }
@@ -91,17 +105,13 @@ impl Places {
 
 impl Pipeline {
     /// A place for a frame of so many commands.
-    ///
-    /// # Errors
-    /// How many it lacks; `usize::MAX` where no place is free.
-    fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, usize> {
+    fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
         let mut load = pipeline.load.lock();
         if load.frames == FRAMES_IN_FLIGHT_MAX {
-            return Err(usize::MAX);
+            return Err(Lack::Place);
         }
-        let needed = load.commands.min(FRAME_COMMANDS_MAX);
-        if commands < needed {
-            return Err(needed - commands);
+        if commands < load.commands.min(FRAME_COMMANDS_MAX) {
+            return Err(Lack::Commands);
         }
         load.frames += 1;
         load.commands += commands;
@@ -129,14 +139,14 @@ mod tests {
         let enter = |commands| Pipeline::enter(&pipeline, commands);
         let first = enter(1).expect("nothing is under way");
         let second = enter(1).expect("a second caller does not wait");
-        assert_eq!(enter(1).err(), Some(1));
+        assert_eq!(enter(1).err(), Some(Lack::Commands));
         let third = enter(2).expect("as many as are under way");
-        assert_eq!(enter(1).err(), Some(3));
+        assert_eq!(enter(3).err(), Some(Lack::Commands));
         drop((first, second));
         let fourth = enter(2).expect("the first have ended");
         let full = enter(FRAME_COMMANDS_MAX).expect("it cannot hold more");
         let last = enter(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
-        assert_eq!(enter(FRAME_COMMANDS_MAX).err(), Some(usize::MAX), "no place is free");
+        assert_eq!(enter(FRAME_COMMANDS_MAX).err(), Some(Lack::Place));
         drop((third, fourth, full, last));
         assert!(enter(1).is_ok());
     }
