@@ -62,7 +62,8 @@ const AGENT_LAYERS: [&str; 16] = [
     "daemon",
 ];
 /// What the pure domain may use.
-const REGISTRY_USES: [&str; 7] = ["blake3", "hashbrown", "postcard", "serde", "strum", "thiserror", "xxhash-rust"];
+const REGISTRY_USES: [&str; 8] =
+    ["blake3", "hashbrown", "postcard", "self_cell", "serde", "strum", "thiserror", "xxhash-rust"];
 /// The only folder that may name openraft.
 const RAFT: &str = "src/server/raft/";
 /// Folders with our sources.

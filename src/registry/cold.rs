@@ -299,14 +299,19 @@ impl Cold {
 
     /// The ended returns of one interest, the oldest first.
     fn ended_of(&self, interest: Interest) -> impl Iterator<Item = Ended> {
-        let all = (interest, LogTime(0), Token(0))..=(interest, LogTime::MAX, Token(u64::MAX));
-        self.ended.range(all).map(|(entry, _)| *entry)
+        let from = self.ended.range((interest, LogTime(0), Token(0))..);
+        from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == interest)
     }
 
-    /// The next ended return beyond its retention: too old, or too many.
-    fn return_beyond(&self, now: LogTime, age: Millis, most: usize) -> Option<Ended> {
-        let [fine, job_failed, failed] = INTERESTS.map(|interest| self.ended_of(interest).next());
-        let old = [fine, job_failed, failed].into_iter().flatten().find(|entry| now.since(entry.1) > age);
+    /// The oldest ended return of each interest.
+    fn oldest(&self) -> [Option<Ended>; 3] {
+        INTERESTS.map(|interest| self.ended_of(interest).next())
+    }
+
+    /// Which of the oldest ended returns is beyond its retention: too old, or too many.
+    fn return_beyond(&self, oldest: [Option<Ended>; 3], now: LogTime, age: Millis, most: usize) -> Option<Ended> {
+        let [fine, job_failed, failed] = oldest;
+        let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
         let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);
         old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > most))
     }
@@ -314,7 +319,7 @@ impl Cold {
     /// Whether a trim of returns is worth an entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
         let most = limits::RETURNS_MAX + limits::RETURNS_SLACK;
-        self.return_beyond(now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), most).is_some()
+        self.return_beyond(self.oldest(), now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), most).is_some()
     }
 
     /// Rows of ended returns that may be trimmed, counted up to `most` or a little above.
@@ -328,11 +333,12 @@ impl Cold {
 
     /// Trims ended returns beyond their retention, with their runs: the rows removed.
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
-        let mut rows = 0;
+        let (mut rows, mut oldest) = (0, self.oldest());
         while rows < limits::TRIM_ROWS_MAX as u32
-            && let Some(entry) = self.return_beyond(now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
+            && let Some(entry) = self.return_beyond(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
             let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
+            oldest[entry.0 as usize] = self.ended_of(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == Interest::JobFailed);
             if job != [0; 16] {
                 to.remove(Tag::Job, |key| key.number(!entry.2.0));

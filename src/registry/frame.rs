@@ -15,7 +15,7 @@ use crate::command::Command;
 use crate::id::{Identity, RequestId};
 use crate::limits;
 use crate::time::LogTime;
-use request::Names;
+use request::Shared;
 
 /// Version of the frame's encoding.
 const FORMAT: u8 = 1;
@@ -129,10 +129,10 @@ impl Frame {
 
     fn read(from: &mut &[u8]) -> postcard::Result<Self> {
         let (term, stamp, wall_ms, gap, count): Head = read(from)?;
-        let mut names = Names::default();
+        let mut shared = Shared::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
-            requests.push(Request::read(from, &mut names)?);
+            requests.push(Request::read(from, &mut shared)?);
         }
         Ok(Self { term, stamp, wall_ms, gap, requests })
     }

@@ -189,9 +189,10 @@ hash_id! {
 }
 
 impl ReceiptDigest {
-    /// That of a receipt with these bytes.
-    pub(crate) fn of(encoded: &[u8]) -> Self {
-        Self(*blake3::hash(encoded).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+    /// That of a receipt with these bytes. The version of their format is hashed before them.
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        let hash = blake3::Hasher::new().update(&[crate::row::FORMAT]).update(bytes).finalize();
+        Self(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 
     /// Its first eight bytes: enough to distinguish the receipts of one run.

@@ -303,7 +303,7 @@ pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, b
         // A row ends with its report: one byte says whether there is one, then come its fields.
         bytes.pop();
         bytes.push(1);
-        bytes.extend_from_slice(&receipt[1..]);
+        bytes.extend_from_slice(receipt);
         append(&digest, bytes);
     }
 }
@@ -482,7 +482,7 @@ mod tests {
             bytes
         };
         assert_eq!(encode_run(None), encode(&row));
-        let beside = encode_run(Some((&encode(&receipt), digest)));
+        let beside = encode_run(Some((&encode(&receipt)[1..], digest)));
         assert_eq!(beside, encode(&RunRow { report: Some(Report { receipt, digest }), ..row }));
     }
 }

@@ -148,8 +148,8 @@ fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Judgement {
 
 /// The bytes of a receipt as it may enter the state: with its texts cut to their bounds.
 pub(super) fn bounded(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
-    let whole = receipt.encoded();
-    if whole.len() <= limits::EVIDENCE_BYTES_MAX {
+    let whole = receipt.bytes();
+    if whole.len() < limits::EVIDENCE_BYTES_MAX {
         // So is each of its texts.
         return whole.into();
     }
@@ -158,7 +158,7 @@ pub(super) fn bounded(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
     for text in texts.chain(receipt.checks.iter_mut().map(|check| &mut check.evidence)) {
         *text = Evidence::new(std::mem::take(&mut text.0));
     }
-    encode(&receipt).into()
+    encode(&receipt).split_off(1).into()
 }
 
 #[cfg(test)]
@@ -207,7 +207,7 @@ mod tests {
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {
-        judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
+        judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
             .verdict
     }
 
@@ -263,7 +263,7 @@ mod tests {
         ] {
             let (name, evidence) = (std::sync::Arc::clone(&name), Evidence::new("said so"));
             receipt.checks = vec![CheckReceipt { name, outcome, took: Millis(1), evidence: evidence.clone() }];
-            let judged = judge(&EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
+            let judged = judge(EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
             assert_eq!(judged.verdict, expected, "{outcome:?}");
             assert_eq!(judged.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
             assert_eq!(judged.culprit.is_some(), outcome != CheckOutcome::Passed);
@@ -271,7 +271,7 @@ mod tests {
             let breaker = crate::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);
             assert_eq!(
-                judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
+                judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
                 Verdict::Clean,
                 "it is suspended"
             );
@@ -286,7 +286,7 @@ mod tests {
         let mut gentle = well(&spec);
         gentle.steps.remove(last);
         let judged = |attempt, cause| {
-            judge(&EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
+            judge(EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
         };
         assert_eq!(judged(1, Cause::Returned), Verdict::Clean);
         assert!(matches!(judged(2, Cause::Returned), Verdict::Unclean(_)));
@@ -299,7 +299,7 @@ mod tests {
         let mut low = well(&spec);
         low.measures.disk_free_permille = Some(19);
         let judged = |receipt: &Receipt, missed| {
-            judge(&EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
+            judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
         };
         let missed = judged(&low, MissedThresholds::default()).missed;
         assert!(!missed.is_empty());

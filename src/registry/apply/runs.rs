@@ -81,7 +81,7 @@ impl Entry<'_> {
             return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
         }
         let cleaning = open_run(worker, run)?;
-        let (encoded, receipt) = (receipt, &receipt.view());
+        let (encoded, receipt) = (receipt, receipt.view());
         judge_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();

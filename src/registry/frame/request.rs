@@ -21,15 +21,25 @@ const ACQUIRE_WORKER: u8 = 6;
 const BEGIN_RETURN: u8 = 9;
 const COMPLETE_CLEANING: u8 = 12;
 
-/// Names that were read last, each in the place that its length and last letter give it.
+/// What the requests of a frame share while it is read.
 #[derive(Default)]
-pub(super) struct Names([Option<Arc<str>>; 16]);
+pub(super) struct Shared {
+    /// Names that were read last, each in the place that its length and last letter give it.
+    names: [Option<Arc<str>>; 16],
+    /// The frame's bytes from its first receipt on.
+    receipts: Option<Arc<[u8]>>,
+}
 
-impl Names {
-    fn read(&mut self, from: &mut &[u8]) -> Result<Arc<str>> {
+impl Shared {
+    fn receipt(&mut self, from: &mut &[u8]) -> Result<EncodedReceipt> {
+        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
+        EncodedReceipt::read(from, buffer.clone())
+    }
+
+    fn name(&mut self, from: &mut &[u8]) -> Result<Arc<str>> {
         let text: &str = read(from)?;
         let last = text.as_bytes().last().copied().unwrap_or_default();
-        let known = &mut self.0[(usize::from(last) + text.len()) % 16];
+        let known = &mut self.names[(usize::from(last) + text.len()) % 16];
         if let Some(name) = known.as_ref().filter(|name| ***name == *text) {
             return Ok(name.clone());
         }
@@ -38,20 +48,20 @@ impl Names {
 }
 
 impl Request {
-    pub(super) fn read(from: &mut &[u8], names: &mut Names) -> Result<Self> {
-        let mark = if read(from)? { Some(read_mark(from, names)?) } else { None };
+    pub(super) fn read(from: &mut &[u8], shared: &mut Shared) -> Result<Self> {
+        let mark = if read(from)? { Some(read_mark(from, shared)?) } else { None };
         let whole = *from;
         let command = match read::<u8>(from)? {
-            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, names)?)),
+            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, shared)?)),
             BEGIN_RETURN => {
-                let worker = read_worker(from, names)?;
+                let worker = read_worker(from, shared)?;
                 let (job, epoch, secret, outcome, exit_code) = read(from)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
             COMPLETE_CLEANING => {
-                let worker = read_worker(from, names)?;
+                let worker = read_worker(from, shared)?;
                 let (run, session) = read(from)?;
-                Command::CompleteCleaning { worker, run, session, receipt: EncodedReceipt::read(from)? }
+                Command::CompleteCleaning { worker, run, session, receipt: shared.receipt(from)? }
             }
             _ => {
                 *from = whole;
@@ -66,16 +76,16 @@ impl Request {
             append(&self.mark, to);
             to.push(COMPLETE_CLEANING);
             append(&(worker, run, session), to);
-            to.extend_from_slice(receipt.body());
+            to.extend_from_slice(receipt.bytes());
         } else {
             append(self, to);
         }
     }
 }
 
-fn read_mark(from: &mut &[u8], names: &mut Names) -> Result<RequestMark> {
+fn read_mark(from: &mut &[u8], shared: &mut Shared) -> Result<RequestMark> {
     let id = match read::<u8>(from)? {
-        0 => RequestId::Numbered { client: ClientId(names.read(from)?), seq: read(from)? },
+        0 => RequestId::Numbered { client: ClientId(shared.name(from)?), seq: read(from)? },
         1 => RequestId::Named(read::<&str>(from)?.into()),
         _ => return Err(Error::DeserializeBadEnum),
     };
@@ -83,14 +93,14 @@ fn read_mark(from: &mut &[u8], names: &mut Names) -> Result<RequestMark> {
     Ok(RequestMark { id, identity, not_after, retry, answered_below })
 }
 
-fn read_worker(from: &mut &[u8], names: &mut Names) -> Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(names.read(from)?), name: read::<&str>(from)?.into() })
+fn read_worker(from: &mut &[u8], shared: &mut Shared) -> Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(shared.name(from)?), name: read::<&str>(from)?.into() })
 }
 
-fn read_acquire(from: &mut &[u8], names: &mut Names) -> Result<AcquireWorker> {
-    let pool = PoolId(names.read(from)?);
+fn read_acquire(from: &mut &[u8], shared: &mut Shared) -> Result<AcquireWorker> {
+    let pool = PoolId(shared.name(from)?);
     let (selector, name, job, job_labels) = read(from)?;
-    let holder = names.read(from)?;
+    let holder = shared.name(from)?;
     let (secret, ttl, wait, priority) = read(from)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }

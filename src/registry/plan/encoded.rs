@@ -1,12 +1,13 @@
 //! A receipt in its encoded form, and a view that borrows its texts from there.
 //!
 //! A receipt is most of a report, and has two texts for each step. Every replica hashes it, judges it and stores it. Kept as
-//! bytes it needs no allocation for each text, and is not encoded again for its digest and its row.
+//! bytes it needs no allocation for each text, and is not encoded again for its digest and its row. The view is decoded once.
 //!
 //! Invariants
 //! * The bytes decode to a [`Receipt`]. A view has the same fields in the same order.
 
 use std::fmt;
+use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -14,12 +15,23 @@ use super::{CheckOutcome, Measures, Receipt, StepOutcome};
 use crate::codec::read;
 use crate::id::ReceiptDigest;
 use crate::lease::Declaration;
-use crate::row::{FORMAT, decode, encode};
+use crate::row::encode;
 use crate::time::Millis;
 
-/// The bytes of a [`Receipt`], after the version of their format.
-#[derive(Clone, PartialEq, Eq)]
-pub struct EncodedReceipt(Box<[u8]>);
+/// The bytes of a [`Receipt`]. Those of one frame share a buffer.
+pub struct EncodedReceipt(Buffer);
+
+/// A receipt's part of a buffer, and its view.
+type Found<'a> = (&'a [u8], ReceiptView<'a>);
+
+self_cell::self_cell! {
+    /// A buffer together with what borrows from it.
+    struct Buffer {
+        owner: Arc<[u8]>,
+        #[covariant]
+        dependent: Found,
+    }
+}
 
 /// A [`Receipt`] with borrowed texts.
 #[derive(Deserialize)]
@@ -61,44 +73,61 @@ pub struct CheckView<'a> {
 }
 
 impl EncodedReceipt {
-    /// Reads one from the front of `from`, and keeps its bytes.
-    pub(crate) fn read(from: &mut &[u8]) -> postcard::Result<Self> {
-        let whole = *from;
-        read::<ReceiptView<'_>>(from)?;
-        Ok(Self([&[FORMAT], &whole[..whole.len() - from.len()]].concat().into()))
+    /// Reads one from the front of `from`, which is the end of `buffer`.
+    pub(crate) fn read(from: &mut &[u8], buffer: Arc<[u8]>) -> postcard::Result<Self> {
+        let found = Buffer::try_new(buffer, |buffer| {
+            let whole = &buffer[buffer.len() - from.len()..];
+            let mut rest = whole;
+            let view = read(&mut rest)?;
+            Ok((&whole[..whole.len() - rest.len()], view))
+        });
+        found.map(Self).inspect(|receipt| *from = &from[receipt.bytes().len()..])
     }
 
-    /// Decodes it without copying its texts.
-    pub fn view(&self) -> ReceiptView<'_> {
-        read(&mut self.body()).expect("the bytes are those of a receipt")
+    /// Its fields, with texts that are not copied.
+    pub fn view(&self) -> &ReceiptView<'_> {
+        &self.0.borrow_dependent().1
     }
 
     /// Decodes it.
     pub fn decode(&self) -> Receipt {
-        decode(&self.0).expect("the bytes are those of a receipt")
+        read(&mut self.bytes()).expect("the bytes are those of a receipt")
     }
 
     /// Its digest, which distinguishes the reports of one run.
     pub fn digest(&self) -> ReceiptDigest {
-        ReceiptDigest::of(&self.0)
+        ReceiptDigest::of(self.bytes())
     }
 
-    /// Its bytes as a row has them: with the version of their format.
-    pub(crate) fn encoded(&self) -> &[u8] {
-        &self.0
+    /// Its bytes, as frames and rows have them.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.0.borrow_dependent().0
     }
 
-    /// Its bytes as a frame has them: without the version.
-    pub(crate) fn body(&self) -> &[u8] {
-        &self.0[1..]
+    fn of(bytes: &[u8]) -> Self {
+        Self::read(&mut &*bytes, bytes.into()).expect("the bytes are those of a receipt")
     }
 }
 
 impl From<Receipt> for EncodedReceipt {
     fn from(receipt: Receipt) -> Self {
-        Self(encode(&receipt).into())
+        Self::of(&encode(&receipt)[1..])
     }
 }
+
+impl Clone for EncodedReceipt {
+    fn clone(&self) -> Self {
+        Self::of(self.bytes())
+    }
+}
+
+impl PartialEq for EncodedReceipt {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes() == other.bytes()
+    }
+}
+
+impl Eq for EncodedReceipt {}
 
 impl fmt::Debug for EncodedReceipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,7 +182,7 @@ mod tests {
     fn read(mut bytes: Vec<u8>) -> postcard::Result<EncodedReceipt> {
         bytes.push(7);
         let mut from = &bytes[1..];
-        let read = EncodedReceipt::read(&mut from);
+        let read = EncodedReceipt::read(&mut from, bytes.as_slice().into());
         assert!(read.is_err() || from == [7]);
         read
     }
@@ -162,8 +191,9 @@ mod tests {
     fn it_is_the_receipt_whose_bytes_it_has() {
         let (made, read) = (EncodedReceipt::from(receipt()), read(encode(&receipt())).unwrap());
         for one in [&made, &read] {
-            assert_eq!((one.encoded(), one.decode()), (&*encode(&receipt()), receipt()));
-            assert_eq!((encode(one), one.digest()), (encode(&receipt()), ReceiptDigest::of(&encode(&receipt()))));
+            assert_eq!((one.bytes(), one.decode()), (&encode(&receipt())[1..], receipt()));
+            assert_eq!(encode(one), encode(&receipt()));
+            assert_eq!(one.digest().0, blake3::hash(&encode(&receipt())).as_bytes()[..16], "rows have this digest");
         }
         assert_eq!(made, read);
     }
@@ -194,6 +224,9 @@ mod tests {
         bytes[letter] = 0xff;
         assert!(read(bytes).is_err());
         let bytes = encode(&receipt());
-        assert!((1..bytes.len()).all(|length| EncodedReceipt::read(&mut &bytes[1..length]).is_err()));
+        assert!(
+            (1..bytes.len())
+                .all(|length| EncodedReceipt::read(&mut &bytes[1..length], bytes[..length].into()).is_err())
+        );
     }
 }

@@ -127,7 +127,7 @@ impl Publisher {
                 && let Ok(Outcome::CleaningCompleted { verdict, .. }) = result
                 && !executed.repeated.contains_key(&position)
             {
-                self.metrics.count_receipt(&receipt.view(), verdict);
+                self.metrics.count_receipt(receipt.view(), verdict);
             }
         }
     }

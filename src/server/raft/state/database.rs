@@ -30,6 +30,12 @@ const LAST_BYTES: usize = 1 << 10;
 /// default that happens at once: each start, which reads everything, then had them all rewritten just as the replica began to serve.
 const TIDIED_LATE: &str = "bottommost_file_compaction_delay=86400";
 
+/// A batch has its rows in the order of their keys. With one insertion hint for each table, which is a key's first byte, RocksDB
+/// searches for a row's place from that of the row before it. Without, it searches its whole buffer wherever another row lies between.
+const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
+/// Most rows are written, merged and deleted unread, which costs for each block. The default is 4 KiB.
+const LARGE_BLOCKS: &str = "block_based_table_factory={block_size=16384}";
+
 /// An open database. Dropping the last handle closes it and, once [`Database::retire`] was called, removes it.
 pub struct Database {
     db: Option<DB>,
@@ -227,13 +233,14 @@ fn options() -> Options {
     // as many merges as by default. Readers go through some files more.
     options.set_level_zero_file_num_compaction_trigger(8);
     options.set_max_background_jobs(2);
-    // Only apply writes, and its rows are sorted: without care for other writers each is put beside the one before it.
+    // Only apply writes, and RocksDB uses insertion hints only with one writer.
     options.set_allow_concurrent_memtable_write(false);
     options.set_compression_type(DBCompressionType::None);
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
-    steadily(options.get_options_from_string(TIDIED_LATE).expect("RocksDB knows the option"))
+    let further = [TIDIED_LATE, INSERT_HINTS, LARGE_BLOCKS].join(";");
+    steadily(options.get_options_from_string(further).expect("RocksDB knows these options"))
 }
 
 #[cfg(test)]
