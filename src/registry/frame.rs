@@ -2,20 +2,24 @@
 //!
 //! The first byte is our format version; the rest is the postcard encoding of that version's fields.
 //!
+//! Acquires, returns and reports are most of all requests, and are read by hand: names that several have become one text, and a
+//! receipt stays the bytes that it is.
+//!
 //! Invariants
+//! * The bytes are those of [`Request`] and [`Command`] as serde encodes them, which the tests compare.
 //! * `decode(encode(frame)) == frame`; bytes of an unknown version, or with anything left over, are an error.
 //! * A frame joined from encoded requests has the bytes of the frame encoded as a whole.
 
-mod request;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{append, read};
-use crate::command::Command;
-use crate::id::{Identity, RequestId};
+use crate::command::{AcquireWorker, Command};
+use crate::id::{ClientId, Identity, PoolId, RequestId, WorkerId};
 use crate::limits;
+use crate::plan::EncodedReceipt;
 use crate::time::LogTime;
-use request::Shared;
 
 /// Version of the frame's encoding.
 const FORMAT: u8 = 1;
@@ -23,6 +27,11 @@ const FORMAT: u8 = 1;
 const HEAD_BYTES: usize = 48;
 /// Room for each request's bytes from the start, as an acquire and a return have them; a report takes some more.
 const REQUEST_BYTES: usize = 256;
+
+/// What the bytes of these commands begin with: their places in [`Command`].
+const ACQUIRE_WORKER: u8 = 6;
+const BEGIN_RETURN: u8 = 9;
+const COMPLETE_CLEANING: u8 = 12;
 
 /// The content of one log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,51 +210,89 @@ impl EncodedRequests {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// What the requests of a frame share while it is read.
+#[derive(Default)]
+struct Shared {
+    /// Names that were read last, each in the place that its length and last letter give it.
+    names: [Option<Arc<str>>; 16],
+    /// The frame's bytes from its first receipt on.
+    receipts: Option<Arc<[u8]>>,
+}
 
-    #[test]
-    fn bytes_round_trip_and_damage_is_noticed() {
-        let requests = vec![Request::unmarked(Command::Tick)];
-        let frame = Frame { term: 3, stamp: LogTime(7), wall_ms: 9, gap: false, requests };
-        let mut bytes = frame.encode();
-        assert_eq!(Frame::decode(&bytes), Ok(frame));
-        assert_eq!(Frame::count(&bytes), Some(1));
-        bytes.push(0);
-        assert!(matches!(Frame::decode(&bytes), Err(FrameError::Malformed(_))));
-        bytes[0] = 2;
-        assert_eq!(Frame::decode(&bytes), Err(FrameError::UnknownFormat(Some(2))));
-        assert_eq!(Frame::decode(&[]), Err(FrameError::UnknownFormat(None)));
+impl Shared {
+    fn receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
+        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
+        EncodedReceipt::read(from, buffer.clone())
     }
 
-    #[test]
-    fn joined_requests_are_the_frame() {
-        let command = Command::EndSession { session: crate::id::SessionId(1 << 40) };
-        for count in [0, 1, 2, 200] {
-            let requests = vec![Request::unmarked(command.clone()); count];
-            let mut encoded = vec![EncodedRequests::default(), EncodedRequests::with_room(count)];
-            for (at, request) in requests.iter().enumerate() {
-                encoded[at % 2].push(request);
-            }
-            let frame = Frame { term: 300, stamp: LogTime(1 << 33), wall_ms: 1 << 41, gap: true, requests };
-            let bytes = frame.encode();
-            assert_eq!(Frame::join(frame.term, frame.stamp, frame.wall_ms, frame.gap, &encoded), bytes);
-            let taken = [EncodedRequests::of_frame(&bytes).unwrap()];
-            assert_eq!(Frame::join(frame.term, frame.stamp, frame.wall_ms, frame.gap, &taken), bytes);
+    fn name(&mut self, from: &mut &[u8]) -> postcard::Result<Arc<str>> {
+        let text: &str = read(from)?;
+        let last = text.as_bytes().last().copied().unwrap_or_default();
+        let known = &mut self.names[(usize::from(last) + text.len()) % 16];
+        if let Some(name) = known.as_ref().filter(|name| ***name == *text) {
+            return Ok(name.clone());
         }
-    }
-
-    #[test]
-    fn a_request_that_is_taken_out_leaves_the_others_as_they_were() {
-        let request = |session| Request::unmarked(Command::EndSession { session: crate::id::SessionId(session) });
-        let of = |requests: &[Request]| {
-            let mut encoded = EncodedRequests::default();
-            let sizes: Vec<usize> = requests.iter().map(|request| encoded.push(request)).collect();
-            (encoded, sizes)
-        };
-        let (mut both, sizes) = of(&[request(1), request(1 << 40)]);
-        let last = both.pop(sizes[1]);
-        assert_eq!((both, last), (of(&[request(1)]).0, of(&[request(1 << 40)]).0));
+        Ok(known.insert(text.into()).clone())
     }
 }
+
+impl Request {
+    fn read(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<Self> {
+        let mark = if read(from)? { Some(read_mark(from, shared)?) } else { None };
+        let whole = *from;
+        let command = match read::<u8>(from)? {
+            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, shared)?)),
+            BEGIN_RETURN => {
+                let worker = read_worker(from, shared)?;
+                let (job, epoch, secret, outcome, exit_code) = read(from)?;
+                Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
+            }
+            COMPLETE_CLEANING => {
+                let worker = read_worker(from, shared)?;
+                let (run, session) = read(from)?;
+                Command::CompleteCleaning { worker, run, session, receipt: shared.receipt(from)? }
+            }
+            _ => {
+                *from = whole;
+                read(from)?
+            }
+        };
+        Ok(Self { mark, command })
+    }
+
+    fn write(&self, to: &mut Vec<u8>) {
+        if let Command::CompleteCleaning { worker, run, session, receipt } = &self.command {
+            append(&self.mark, to);
+            to.push(COMPLETE_CLEANING);
+            append(&(worker, run, session), to);
+            to.extend_from_slice(receipt.bytes());
+        } else {
+            append(self, to);
+        }
+    }
+}
+
+fn read_mark(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<RequestMark> {
+    let id = match read::<u8>(from)? {
+        0 => RequestId::Numbered { client: ClientId(shared.name(from)?), seq: read(from)? },
+        1 => RequestId::Named(read::<&str>(from)?.into()),
+        _ => return Err(postcard::Error::DeserializeBadEnum),
+    };
+    let (identity, not_after, retry, answered_below) = read(from)?;
+    Ok(RequestMark { id, identity, not_after, retry, answered_below })
+}
+
+fn read_worker(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(shared.name(from)?), name: read::<&str>(from)?.into() })
+}
+
+fn read_acquire(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<AcquireWorker> {
+    let pool = PoolId(shared.name(from)?);
+    let (selector, name, job, job_labels) = read(from)?;
+    let holder = shared.name(from)?;
+    let (secret, ttl, wait, priority) = read(from)?;
+    Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
+}
+
+#[cfg(test)]
+mod tests;

@@ -20,8 +20,8 @@ use remuda_wire::v1::ResponseHeader;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, PreconditionViolation, StatusExt as _};
 
-use crate::propose::{LeaderHint, ProposeError};
 use crate::raft::ReadError;
+use crate::raft::propose::{LeaderHint, ProposeError};
 
 /// Why a call failed.
 #[derive(Debug, Clone)]

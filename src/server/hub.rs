@@ -14,7 +14,7 @@
 //!
 //! Never here: filters, messages, waiting in `published`.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -22,6 +22,7 @@ use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};
 
 use crate::raft::{AppliedEntry, Sink};
+use crate::ring::Ring;
 
 /// What an inbox can wait for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,18 +60,10 @@ pub enum RecentEvents {
     Earlier,
 }
 
-struct Ring {
-    batches: VecDeque<Batch>,
-    events: usize,
-    /// Every event above this revision and up to the head is in the ring.
-    floor: Revision,
-    head: Revision,
-}
-
 /// Passes applied events on to those who wait for them.
 pub struct Hub {
-    ring: Mutex<Ring>,
-    capacity: usize,
+    /// Batches, and the revision up to which all were added.
+    ring: Mutex<(Ring<Batch>, Revision)>,
     inboxes: Mutex<HashMap<Key, Vec<Weak<Inbox>>>>,
     head: watch::Sender<Revision>,
 }
@@ -86,9 +79,8 @@ pub struct Inbox {
 impl Hub {
     /// A hub that keeps at most `capacity` recent events.
     pub fn new(capacity: usize) -> Arc<Self> {
-        let ring = Ring { batches: VecDeque::new(), events: 0, floor: Revision(0), head: Revision(0) };
-        let (head, _) = watch::channel(Revision(0));
-        Arc::new(Self { ring: Mutex::new(ring), capacity, inboxes: Mutex::default(), head })
+        let ring = Mutex::new((Ring::new(usize::MAX, capacity), Revision(0)));
+        Arc::new(Self { ring, inboxes: Mutex::default(), head: watch::Sender::new(Revision(0)) })
     }
 
     /// The last revision that was published.
@@ -103,25 +95,20 @@ impl Hub {
 
     /// What there is from `next` on, at most `limit` batches.
     pub fn since(&self, next: Revision, limit: usize) -> RecentEvents {
-        let ring = self.ring.lock();
-        if next <= ring.floor {
+        let (ring, head) = &*self.ring.lock();
+        if next <= ring.floor() {
             return RecentEvents::Earlier;
         }
-        let start = ring.batches.partition_point(|batch| batch.revision < next);
-        let batches: Vec<Batch> = ring.batches.iter().skip(start).take(limit).cloned().collect();
-        let cut = start + batches.len() < ring.batches.len();
-        let through = match batches.last() {
-            Some(last) if cut => last.revision,
-            Some(_) | None => ring.head,
-        };
+        let mut kept = ring.since(next);
+        let batches: Vec<Batch> = kept.by_ref().take(limit).map(|(_, batch)| batch.clone()).collect();
+        let through = batches.last().filter(|_| kept.len() > 0).map_or(*head, |last| last.revision);
         RecentEvents::Batches { batches, through }
     }
 
     /// How many batches lie from `next` on, and whether some have left the ring.
     pub fn behind(&self, next: Revision) -> (usize, bool) {
-        let ring = self.ring.lock();
-        let start = ring.batches.partition_point(|batch| batch.revision < next);
-        (ring.batches.len() - start, next <= ring.floor)
+        let (ring, _) = &*self.ring.lock();
+        (ring.since(next).len(), next <= ring.floor())
     }
 
     /// An inbox for `keys`.
@@ -175,15 +162,9 @@ impl Sink for Hub {
             self.wake(events.iter().filter_map(key_of));
         }
         let mut ring = self.ring.lock();
-        ring.head = revision;
+        ring.1 = revision;
         if !events.is_empty() {
-            ring.events += events.len();
-            ring.batches.push_back(Batch { revision, term, events });
-        }
-        while ring.events > self.capacity {
-            let Some(oldest) = ring.batches.pop_front() else { break };
-            ring.events -= oldest.events.len();
-            ring.floor = oldest.revision;
+            ring.0.push(revision, events.len(), Batch { revision, term, events });
         }
         drop(ring);
         self.head.send_replace(revision);
@@ -191,7 +172,8 @@ impl Sink for Hub {
 
     fn jumped(&self, revision: Revision) {
         let mut ring = self.ring.lock();
-        *ring = Ring { batches: VecDeque::new(), events: 0, floor: revision, head: revision };
+        ring.0.restart(revision);
+        ring.1 = revision;
         drop(ring);
         self.wake_all();
         self.head.send_replace(revision);

@@ -32,10 +32,10 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::worker::Verdict;
 use remuda_registry::{Event, PoolId};
 
-use crate::propose::ProposeError;
 use crate::raft::Node;
 use crate::raft::log::LogMetrics;
 use crate::raft::metrics::RaftMetrics;
+use crate::raft::propose::ProposeError;
 
 mod calls;
 mod methods;

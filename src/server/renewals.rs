@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
 use crate::metrics::Metrics;
-use crate::propose::{Committed, ProposeError, Proposed};
 use crate::raft::Node;
+use crate::raft::propose::{Committed, ProposeError, Proposed};
 
 /// Bounds of renewing.
 mod limits {

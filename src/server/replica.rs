@@ -21,8 +21,8 @@ use crate::metrics::Metrics;
 use crate::minutes::Minutes;
 use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
-use crate::propose::{Committed, ProposeError, Proposed};
 use crate::raft::Node;
+use crate::raft::propose::{Committed, ProposeError, Proposed};
 use crate::renewals::Renewals;
 
 /// One running replica.

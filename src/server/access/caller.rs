@@ -16,12 +16,12 @@ use remuda_registry::{AgentId, Command, LogTime, PoolId, Request, RequestId, Sec
 use remuda_wire::name::{self, Parent};
 use remuda_wire::reasons;
 
-use super::shares::Share;
+use super::Share;
 use super::table::Rule;
 use super::unknown;
 use crate::failure::Failure;
-use crate::propose::Proposer;
 use crate::raft::Node;
+use crate::raft::propose::Proposer;
 
 tokio::task_local! {
     /// Whose call the task serves.

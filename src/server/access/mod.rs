@@ -19,14 +19,15 @@
 mod audit;
 mod caller;
 mod newcomers;
-mod shares;
 mod table;
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::HeaderValue;
+use parking_lot::Mutex;
 use remuda_registry::AccountId;
 use remuda_registry::account::Role;
 use remuda_wire::reasons;
@@ -35,14 +36,12 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 
 use crate::failure::Failure;
-use crate::propose::Proposer;
 use crate::raft::Node;
+use crate::raft::propose::Proposer;
 use audit::{Record, Refusals};
 use caller::Who;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
 pub use newcomers::{Newcomer, Newcomers};
-pub use shares::Share;
-use shares::Shares;
 use table::Rule;
 
 /// Bounds of what accounts, and callers without one, may take up.
@@ -227,6 +226,50 @@ impl Access {
     }
 }
 
+/// A quota for each account, so that one leaves room at this replica for others.
+struct Shares {
+    /// The most that one account may have.
+    most: usize,
+    taken: Mutex<HashMap<AccountId, usize>>,
+}
+
+/// A part of it, until it is dropped.
+pub struct Share {
+    of: Arc<Shares>,
+    account: AccountId,
+    count: usize,
+}
+
+impl Shares {
+    /// Nothing is taken.
+    fn new(most: usize) -> Arc<Self> {
+        Arc::new(Self { most, taken: Mutex::default() })
+    }
+
+    /// Takes `count` for an account; `None` where it has too much already. One that has nothing gets anything.
+    fn take(self: &Arc<Self>, account: &AccountId, count: usize) -> Option<Share> {
+        let mut taken = self.taken.lock();
+        let has = taken.get(account).copied().unwrap_or(0);
+        if has > 0 && has + count > self.most {
+            return None;
+        }
+        taken.insert(account.clone(), has + count);
+        Some(Share { of: Arc::clone(self), account: account.clone(), count })
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut taken = self.of.taken.lock();
+        if let Some(has) = taken.get_mut(&self.account) {
+            *has -= self.count;
+            if *has == 0 {
+                taken.remove(&self.account);
+            }
+        }
+    }
+}
+
 /// Room that was taken, or that there is none.
 fn taken(share: Option<Share>) -> Result<Share, Failure> {
     share.ok_or_else(|| Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls under way here"))
@@ -238,4 +281,22 @@ fn unknown(account: &AccountId) -> Failure {
     }
     let message = format!("there is no account {account} with this access token");
     Failure::new(reasons::TOKEN_UNKNOWN, message).with("account", account)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_account_cannot_take_what_is_left_to_others() {
+        let shares = Shares::new(3);
+        let (one, other) = (AccountId::from("one"), AccountId::from("other"));
+        let first = shares.take(&one, 2);
+        assert!(first.is_some() && shares.take(&one, 2).is_none());
+        let second = shares.take(&one, 1);
+        assert!(second.is_some() && shares.take(&one, 1).is_none());
+        assert!(shares.take(&other, 9).is_some(), "a single large call is no crowd");
+        drop((first, second));
+        assert!(shares.taken.lock().is_empty());
+    }
 }

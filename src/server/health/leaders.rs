@@ -71,7 +71,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::propose::LeaderHint;
+    use crate::raft::propose::LeaderHint;
 
     #[test]
     fn a_leader_is_noted_once_and_ends_with_the_next_election() {

@@ -11,8 +11,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::signed;
-use crate::propose::ProposeError;
 use crate::raft::Node;
+use crate::raft::propose::ProposeError;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerLabel {

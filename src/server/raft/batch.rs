@@ -1,17 +1,16 @@
-//! The leader's queue: first in, first out, drained into frames.
-//!
-//! One task takes whatever has gathered, stamps it and hands it to openraft while a few earlier frames are still under way. How
-//! many commands share a frame follows from the load alone (`pipeline`). A frame is bounded in bytes too: it must get to a
-//! follower, and be synced there, well before the append stream is given up as stalled, and one above what a peer takes could
-//! never be replicated at all.
-//!
-//! Commands that are proposed together are one entry of the queue, one buffer of bytes and one answer, up to a bound
-//! (`groups`): what a queue, a waker and an allocation cost is shared by all of them.
+//! Write batching on the leader: a first-in, first-out queue of commands, drained into frames. A frame is one entry of the log.
 //!
 //! ```text
 //!   propose ─encode─> groups ──> queue ──drain ≤ 256 commands and 1 MiB, stamp──> raft.write(frame).with_leader(term)
 //!                                                                  answers, each group's to its caller <──┘
 //! ```
+//!
+//! 1. Commands that are proposed together become *groups*. A group is one buffer, one item of the queue and one answer, so its
+//!    commands share what these cost.
+//! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more than a
+//!    command in it. So the next frame goes once it has as many commands as are in flight, or an earlier one has ended. One or two
+//!    callers never wait, and no timer holds anything back.
+//! 3. A frame is bounded in bytes, too: a follower must have synced it well before its append stream counts as stalled.
 //!
 //! Invariants
 //! * A group stands in one frame, in the order in which it was proposed.
@@ -20,8 +19,6 @@
 //!   discarded, or whose answer never came, is unknown: an openraft error after that point proves nothing.
 //! * A leader that has lost its quorum takes nothing on, and answers at once what it took on before: its callers may
 //!   find one that has a quorum long before their deadlines.
-//!
-//! Never here: deadlines (the waiting side keeps its own), forwarding.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,23 +27,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use parking_lot::Mutex;
 use remuda_registry::frame::FrameError;
 use remuda_registry::limits::FRAME_COMMANDS_MAX;
 use remuda_registry::{EncodedRequests, Frame, Request, Revision};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Interval;
 
 use super::Raft;
 use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
+use super::propose::{Committed, ProposeError, Proposed, unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
-use crate::failpoint;
-use crate::propose::{Committed, ProposeError, Proposed};
-
-mod groups;
-mod pipeline;
-
-use groups::{Part, group, group_frame};
-use pipeline::{Place, Places};
+use crate::{failpoint, ticks};
 
 /// Commands that may wait in the queue: above that callers are refused at once, instead of after their deadline.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
@@ -55,6 +48,13 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Bytes of one command; above that it is refused. Twice what the client port takes as one request, an eighth of what a
 /// peer takes as one message.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
+/// Commands that go through the queue as one: a quarter of a frame, so that frames are filled well by groups of any size.
+const GROUP_COMMANDS_MAX: usize = FRAME_COMMANDS_MAX / 4;
+/// Bytes of a group, for the same reason. A larger command goes alone.
+const GROUP_BYTES_MAX: usize = FRAME_BYTES_MAX / 4;
+/// Frames of one term between openraft and their answers: one each that is being synced, replicated and applied, and one
+/// more so that none of these waits.
+const FRAMES_IN_FLIGHT_MAX: usize = 4;
 /// A frame's answer is awaited no longer than this, whatever its callers want: a deposed leader's may never come.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
 
@@ -102,7 +102,11 @@ impl Batcher {
         let (sender, queue) = mpsc::unbounded_channel();
         let writer = FrameWriter { raft, clock, metrics: metrics.clone() };
         tokio::spawn(run(writer, queue));
-        Batcher { queue: sender, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
+        Batcher::new(sender, metrics)
+    }
+
+    fn new(queue: mpsc::UnboundedSender<QueueItem>, metrics: RaftMetrics) -> Batcher {
+        Batcher { queue, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
     }
 
     /// Queues `requests` in their order and waits for their answers until `deadline`.
@@ -172,6 +176,68 @@ impl Batcher {
     }
 }
 
+/// What becomes of commands that are proposed together, in their order.
+#[derive(Debug, PartialEq)]
+enum Part {
+    /// They go through the queue as one.
+    Group(EncodedRequests),
+    /// One command of so many bytes, which is more than any may have.
+    TooLarge(usize),
+}
+
+impl Part {
+    fn count(&self) -> usize {
+        match self {
+            Part::Group(requests) => requests.count(),
+            Part::TooLarge(_) => 1,
+        }
+    }
+}
+
+/// Encodes requests in groups; a large one goes alone.
+fn group(requests: &[Request]) -> Vec<Part> {
+    let mut parts = Vec::with_capacity(requests.len().div_ceil(GROUP_COMMANDS_MAX));
+    let mut group = EncodedRequests::default();
+    for (at, request) in requests.iter().enumerate() {
+        if group.count() == 0 {
+            group = EncodedRequests::with_room((requests.len() - at).min(GROUP_COMMANDS_MAX));
+        }
+        let size = group.push(request);
+        let outgrown = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
+        if outgrown || size > COMMAND_BYTES_MAX {
+            let last = group.pop(size);
+            if group.count() > 0 {
+                parts.push(Part::Group(std::mem::take(&mut group)));
+            }
+            if size > COMMAND_BYTES_MAX {
+                parts.push(Part::TooLarge(size));
+            } else {
+                group = last;
+            }
+        }
+        if group.count() == GROUP_COMMANDS_MAX {
+            parts.push(Part::Group(std::mem::take(&mut group)));
+        }
+    }
+    if group.count() > 0 {
+        parts.push(Part::Group(group));
+    }
+    parts
+}
+
+/// The requests that a follower hands on in a frame, as its bytes have them where they are one group. They are decoded all the
+/// same: what is in the log every replica must understand, or it stops.
+///
+/// # Errors
+/// This replica does not understand them.
+fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
+    let requests = Frame::decode(frame)?.requests;
+    let fits =
+        |group: &EncodedRequests| (1..=GROUP_COMMANDS_MAX).contains(&group.count()) && group.size() <= GROUP_BYTES_MAX;
+    let whole = EncodedRequests::of_frame(frame).filter(fits);
+    Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
+}
+
 /// What the draining task works with.
 struct FrameWriter {
     raft: Raft,
@@ -194,6 +260,105 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
         };
         let frame = next_frame(&mut gathered, |item| (item.requests.count(), item.requests.size()));
         send(&writer, frame, place).await;
+    }
+}
+
+/// The places of frames under way. Each term has its own: openraft answers those of an earlier one in its own time, and a
+/// leader that is elected again must not wait for that.
+struct Places {
+    term: Option<u64>,
+    pipeline: Arc<Pipeline>,
+    /// When to look whether this replica still leads.
+    looks: Interval,
+}
+
+/// The frames of a term that are under way.
+#[derive(Default)]
+struct Pipeline {
+    load: Mutex<Load>,
+    /// Notified when one has ended.
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct Load {
+    frames: usize,
+    commands: usize,
+}
+
+/// Why a frame cannot go yet.
+#[derive(Debug, PartialEq, Eq)]
+enum Lack {
+    /// All places are taken.
+    Place,
+    /// It has fewer commands than are under way.
+    Commands,
+}
+
+/// A frame's place, until it is answered.
+struct Place {
+    pipeline: Arc<Pipeline>,
+    commands: usize,
+}
+
+impl Places {
+    /// All free. Needs a tokio runtime.
+    fn new() -> Self {
+        Self { term: None, pipeline: Arc::default(), looks: ticks::every(TICK) }
+    }
+
+    /// A place for what is gathered, once there is enough of it; gathers meanwhile. `None` where this replica does not lead, or
+    /// leads without a quorum.
+    async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<Place> {
+        loop {
+            let term = clock.leads_in().filter(|_| !clock.has_lost_quorum())?;
+            if self.term != Some(term) {
+                (self.term, self.pipeline) = (Some(term), Arc::default());
+            }
+            let mut commands: usize = gathered.iter().map(|item| item.requests.count()).sum();
+            while commands < FRAME_COMMANDS_MAX
+                && let Ok(item) = queue.try_recv()
+            {
+                commands += item.requests.count();
+                gathered.push_back(item);
+            }
+            let lack = match Pipeline::enter(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
+                Ok(place) => return Some(place),
+                Err(lack) => lack,
+            };
+            tokio::select! {
+                biased;
+                () = self.pipeline.freed.notified() => {}
+                Some(item) = queue.recv(), if lack == Lack::Commands => gathered.push_back(item),
+                _ = self.looks.tick() => {}
+            }
+        }
+    }
+}
+
+impl Pipeline {
+    /// A place for a frame of so many commands.
+    fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
+        let mut load = pipeline.load.lock();
+        if load.frames == FRAMES_IN_FLIGHT_MAX {
+            return Err(Lack::Place);
+        }
+        if commands < load.commands.min(FRAME_COMMANDS_MAX) {
+            return Err(Lack::Commands);
+        }
+        load.frames += 1;
+        load.commands += commands;
+        Ok(Place { pipeline: Arc::clone(pipeline), commands })
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut load = self.pipeline.load.lock();
+        load.frames -= 1;
+        load.commands -= self.commands;
+        drop(load);
+        self.pipeline.freed.notify_one();
     }
 }
 
@@ -339,30 +504,5 @@ fn not_accepted(reason: &str) -> ProposeError {
     ProposeError::NotAccepted { reason: reason.to_owned() }
 }
 
-fn unknown(reason: &str) -> ProposeError {
-    ProposeError::Unknown { reason: reason.to_owned() }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_frame_is_bounded_in_commands_and_in_bytes_and_holds_at_least_one() {
-        let frames = |sizes: Vec<(usize, usize)>| {
-            let mut gathered = VecDeque::from(sizes);
-            let mut frames = Vec::new();
-            while !gathered.is_empty() {
-                frames.push(next_frame(&mut gathered, |size| *size));
-            }
-            frames
-        };
-        assert_eq!(frames(vec![(1, 10); 300]).iter().map(Vec::len).collect::<Vec<_>>(), [256, 44]);
-        assert_eq!(frames(vec![(60, 10); 9]).iter().map(Vec::len).collect::<Vec<_>>(), [4, 4, 1], "groups stay whole");
-        let of = |sizes: &[usize]| sizes.iter().map(|size| (1, *size)).collect::<Vec<_>>();
-        let half = FRAME_BYTES_MAX / 2;
-        assert_eq!(frames(of(&[half, half, 1, half])), [of(&[half, half]), of(&[1, half])]);
-        let large = COMMAND_BYTES_MAX;
-        assert_eq!(frames(of(&[1, large, large, 1])), [of(&[1]), of(&[large]), of(&[large]), of(&[1])]);
-    }
-}
+mod tests;

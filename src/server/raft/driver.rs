@@ -24,7 +24,7 @@ use super::node::Node;
 use super::state::SnapshotDir;
 use super::types::StoredMembership;
 use super::view::{Leadership, StopReason};
-use crate::propose::LeaderHint;
+use crate::raft::propose::LeaderHint;
 use crate::{failpoint, ticks};
 
 /// While a deadline is pending, log time is written this long after the last stamped entry.

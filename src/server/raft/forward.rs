@@ -1,116 +1,31 @@
-//! What a replica asks of the leader, or of any other, on its own account: one hop, never more.
+//! Calls to other replicas beside proposals: the leader's revision for a read, relayed heartbeats, and every member's status.
+//! Each goes one hop, never more.
 //!
 //! Never here: openraft's messages (`net::client`).
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::limits::FEATURE_LEVEL;
-use remuda_registry::{Frame, LogTime, ReplicaId, Request, Revision};
-use remuda_transport::calls::Unanswered;
+use remuda_registry::{ReplicaId, Revision};
 use remuda_wire::raft::v1 as peer;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::batch::wall_ms;
-use super::net::answer;
-use super::net::channel::{MESSAGE_BYTES_MAX, PeerClient, Purpose};
+use super::net::channel::{PeerClient, Purpose};
 use super::node::Node;
+use super::propose::LeaderLocation;
 use super::read::ReadConfirmation;
 use super::types::Member;
 use super::view::ReadError;
-use crate::propose::{LeaderHint, ProposeError, Proposed, Proposer};
 use crate::raft_runtime::run_blocking;
 
-/// How long a call waits for a leader to be known: a usual election.
-const ELECTION_PATIENCE: Duration = Duration::from_millis(1_500);
 /// A replica that does not say how it stands within this time counts as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// What a hop may take off the caller's deadline: the leader gives up first, so that its answer still arrives.
-const HOP: Duration = Duration::from_millis(50);
-/// Bytes of commands handed on in one call: what a peer takes, less what stands around them.
-const FORWARDED_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
-
-/// Where the leader is.
-pub(super) enum LeaderLocation {
-    /// It is this replica.
-    Here,
-    /// It is another.
-    Elsewhere(LeaderHint),
-}
 
 impl Node {
-    /// Where the leader is; waits a moment for one to be known, so that an election costs its callers no retry.
-    pub(super) async fn leader_location(&self, deadline: Instant) -> Option<LeaderLocation> {
-        let mut leadership = self.leadership();
-        let me = self.replica_id();
-        let known = leadership.wait_for(|now| now.leads || now.leader.as_ref().is_some_and(|leader| leader.id != me));
-        let patience = deadline.min(Instant::now() + ELECTION_PATIENCE);
-        let now = tokio::time::timeout_at(patience.into(), known).await.ok()?.ok()?;
-        if now.leads { Some(LeaderLocation::Here) } else { now.leader.clone().map(LeaderLocation::Elsewhere) }
-    }
-
-    /// Hands `requests` to `leader`.
-    pub(super) async fn forward(
-        &self,
-        leader: LeaderHint,
-        proposer: Option<Proposer>,
-        requests: Vec<Request>,
-        deadline: Instant,
-    ) -> Vec<Proposed> {
-        let count = requests.len();
-        let frame = Frame { term: 0, stamp: LogTime::default(), wall_ms: 0, gap: false, requests };
-        let frame = frame.encode();
-        if frame.len() > FORWARDED_BYTES_MAX {
-            let reason = format!("commands of {} bytes in one call are too many", frame.len());
-            return vec![Err(ProposeError::NotAccepted { reason }); count];
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(left.saturating_sub(HOP).as_millis()).unwrap_or(u64::MAX);
-        let (account, secret) = proposer.map(|by| (by.account.to_string(), by.secret.0.to_vec())).unwrap_or_default();
-        let (frame, account_secret_sha256) = (frame.into(), secret.into());
-        let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
-        let handed = tokio::time::timeout_at(deadline.into(), self.hand_on(leader, proposal)).await;
-        match handed.unwrap_or_else(|_| Err(unknown("the deadline passed before the leader answered"))) {
-            Ok(answers) => {
-                let mut answers: Vec<_> = answers.iter().map(|bytes| answer::decode(bytes)).collect();
-                answers.resize(count, Err(unknown("the leader did not answer each command")));
-                answers
-            }
-            Err(error) => vec![Err(error); count],
-        }
-    }
-
-    /// The leader's answers to the commands of a proposal: over the stream that all calls share, or by a call of its own where the
-    /// leader has an earlier release.
-    async fn hand_on(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
-        let not_reached = |reason| ProposeError::NotAccepted { reason };
-        let (id, term) = (leader.id.0, leader.term);
-        let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.reach(id)).map_err(not_reached)?;
-        let answered = match answer {
-            Some(answer) => {
-                answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("it is gone"))))
-            }
-            None => Err(Unanswered::Unserved),
-        };
-        match answered {
-            Ok(answer) if answer.refused.is_empty() => return Ok(answer.answers),
-            Ok(answer) => return Err(ProposeError::NotAccepted { reason: answer.refused }),
-            Err(Unanswered::Unsent(_)) => return Err(ProposeError::NoLeader { hint: Some(leader) }),
-            Err(Unanswered::Lost(why)) => {
-                return Err(unknown(&format!("the stream to the leader ended: {}", why.message())));
-            }
-            Err(Unanswered::Unserved) => {}
-        }
-        let (mut client, caller) = self.reach(id).map_err(not_reached)?;
-        let peer::Proposal { frame, timeout_ms, account, account_secret_sha256, .. } = proposal;
-        let message = peer::ProposeRequest { caller: Some(caller), frame, timeout_ms, account, account_secret_sha256 };
-        let answered = client.propose(message).await.map_err(|status| what_failed(&status, Some(leader)))?;
-        Ok(answered.into_inner().answers)
-    }
-
     /// Asks the leader, which may be this replica, for a revision to read at. Where another takes its place meanwhile, that one
     /// is asked: a host that has fallen silent answers nothing, and under accounts renewals wait for this answer.
     pub(super) async fn ask_leader(&self, patience: Duration) -> ReadConfirmation {
@@ -253,31 +168,4 @@ impl Node {
         let client = self.inner.channels.client(&member.peer, Purpose::Node).map_err(|error| error.to_string())?;
         Ok((client, self.inner.parties.caller(id, Some(&member))))
     }
-}
-
-/// Whether a failed call can have had an effect. The callee's own refusals come before any; so does a connection that
-/// never was.
-fn what_failed(status: &Status, hint: Option<LeaderHint>) -> ProposeError {
-    match status.code() {
-        Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
-            ProposeError::NotAccepted { reason: status.message().to_owned() }
-        }
-        _ if never_connected(status) => ProposeError::NoLeader { hint },
-        _ => unknown(&format!("the call to the leader failed: {}", status.message())),
-    }
-}
-
-fn never_connected(status: &Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
-}
-
-fn unknown(reason: &str) -> ProposeError {
-    ProposeError::Unknown { reason: reason.to_owned() }
 }

@@ -1,9 +1,9 @@
 //! Replication: the only folder that names openraft.
 //!
 //! ```text
-//!   node ──> batch ──> openraft ──> log (own database)        state: apply ──> memory ──> rows ──> sink
-//!     │        read ──────┤  └────> state machine ───────────────^
-//!     └─ peers <── net ───┘  (append streams, votes, snapshots, forwarded calls)
+//!   propose ──> batch ──> openraft ──> log (own database)        state: apply ──> memory ──> rows ──> sink
+//!     │           read ──────┤  └────> state machine ───────────────^
+//!     └─ peers <───── net ───┘  (append streams, votes, snapshots, forwarded calls)
 //! ```
 //!
 //! Never here: gRPC for clients, registry decisions.
@@ -22,6 +22,7 @@ pub mod metrics;
 pub mod net;
 pub mod new_cluster;
 pub mod node;
+pub mod propose;
 pub mod purge;
 pub mod quorum;
 pub mod read;

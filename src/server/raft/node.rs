@@ -12,11 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
-use remuda_registry::frame::FrameError;
-use remuda_registry::{Digest, LogTime, ReplicaId, Request, Revision, State};
+use remuda_registry::{Digest, LogTime, ReplicaId, Revision, State};
 use remuda_wire::raft::v1 as peer;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
@@ -25,7 +23,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::Raft;
 use super::batch::{Batcher, wall_ms};
 use super::clock::Clock;
-use super::forward::LeaderLocation;
 use super::introduction::Introduction;
 use super::log::{LogHandle, Progress};
 use super::members::LogEnds;
@@ -34,13 +31,13 @@ use super::metrics::RaftMetrics;
 use super::net::caller::Parties;
 use super::net::channel::Channels;
 use super::net::proposals::Proposals;
+use super::propose::LeaderHint;
 use super::purge::PurgePolicy;
 use super::quorum::Answers;
 use super::read::{ReadConfirmation, ReadIndex};
 use super::state::{Applied, Rows, Shared, SnapshotDir, checkpoint};
 use super::view::{Leadership, ReadError, RelaySink, Status, StopReason};
 use super::wall_clocks::{OddClocks, WallClocks};
-use crate::propose::{LeaderHint, ProposeError, Proposed, Proposer};
 use crate::transport::Transport;
 
 /// The election that this replica has won.
@@ -397,56 +394,6 @@ impl Node {
         &self.inner.clock
     }
 
-    /// Proposes on this replica or not at all.
-    pub(super) async fn propose_here(
-        &self,
-        term: Option<u64>,
-        requests: Vec<Request>,
-        deadline: Instant,
-    ) -> Vec<Proposed> {
-        self.hinted(self.inner.batcher.propose(term, requests, deadline).await)
-    }
-
-    /// The same for requests that a follower hands on in a frame.
-    ///
-    /// # Errors
-    /// This replica does not understand them; nothing of them was proposed.
-    pub(super) async fn propose_frame(
-        &self,
-        term: Option<u64>,
-        frame: &[u8],
-        deadline: Instant,
-    ) -> Result<Vec<Proposed>, FrameError> {
-        Ok(self.hinted(self.inner.batcher.propose_frame(term, frame, deadline).await?))
-    }
-
-    /// The term in which this replica, as the leader, may propose on behalf of an account; any where there is none. The leader
-    /// of a term has applied every removal that was answered before, so none that it finds here was removed by then.
-    ///
-    /// # Errors
-    /// Why it may not.
-    pub(super) fn vouch(&self, proposer: Option<&Proposer>) -> Result<Option<u64>, ProposeError> {
-        let Some(Proposer { account, secret }) = proposer else { return Ok(None) };
-        let term = self.inner.clock.leads_in().ok_or(ProposeError::NoLeader { hint: None })?;
-        match self.read_blocking(|state| state.role_of(account, secret, self.log_time(state))) {
-            Some((_, false)) => Ok(Some(term)),
-            // The replica that asked for it will know by the time of a retry.
-            Some((_, true)) | None => {
-                Err(ProposeError::NotAccepted { reason: format!("account {account} was removed or has expired") })
-            }
-        }
-    }
-
-    /// The answers with the leader as far as it is known.
-    fn hinted(&self, mut answers: Vec<Proposed>) -> Vec<Proposed> {
-        for answer in &mut answers {
-            if let Err(ProposeError::NoLeader { hint }) = answer {
-                *hint = self.hint();
-            }
-        }
-        answers
-    }
-
     /// A revision that the quorum confirms to this replica as the leader.
     pub(super) async fn confirm_as_leader(&self, deadline: Instant) -> ReadConfirmation {
         self.inner.confirms.confirm(deadline).await.map_err(|error| self.with_hint(error))
@@ -462,43 +409,5 @@ impl Node {
             ReadError::NoLeader { .. } => ReadError::NoLeader { hint: self.hint() },
             ReadError::Deadline | ReadError::Stopping => error,
         }
-    }
-
-    /// Proposes `requests` and answers each in the same order, by `deadline`. They keep their order, but others may
-    /// come between them. A replica that does not lead passes them on to the leader.
-    pub fn propose(&self, requests: Vec<Request>, deadline: Instant) -> BoxFuture<'static, Vec<Proposed>> {
-        self.propose_for(None, requests, deadline)
-    }
-
-    /// As [`propose`](Self::propose), on behalf of an account: nothing is written once its removal was answered.
-    pub fn propose_for(
-        &self,
-        proposer: Option<Proposer>,
-        requests: Vec<Request>,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Vec<Proposed>> {
-        let node = self.clone();
-        Box::pin(async move {
-            match node.leader_location(deadline).await {
-                Some(LeaderLocation::Elsewhere(leader)) => node.forward(leader, proposer, requests, deadline).await,
-                Some(LeaderLocation::Here) => match node.vouch(proposer.as_ref()) {
-                    Ok(term) => node.propose_here(term, requests, deadline).await,
-                    Err(error) => vec![Err(error); requests.len()],
-                },
-                None => vec![Err(ProposeError::NoLeader { hint: None }); requests.len()],
-            }
-        })
-    }
-
-    /// Proposes `requests` only while this replica leads in `term`; else `NoLeader`. For the leader's own commands:
-    /// those of a later term are its successor's.
-    pub fn propose_in_term(
-        &self,
-        term: u64,
-        requests: Vec<Request>,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Vec<Proposed>> {
-        let node = self.clone();
-        Box::pin(async move { node.propose_here(Some(term), requests, deadline).await })
     }
 }

@@ -10,7 +10,7 @@ use remuda_registry::{Digest, Event, Frame, LogTime, Outcome, Refusal, ReplicaId
 use remuda_wire::raft::v1 as peer;
 
 use super::types::Member;
-use crate::propose::LeaderHint;
+use crate::raft::propose::LeaderHint;
 
 /// What one entry did, handed on in revision order after it is in both copies of the state.
 #[derive(Debug, Clone)]

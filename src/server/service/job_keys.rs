@@ -9,9 +9,10 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::failure_policy::{job_key_out, unfence_in};
+use remuda_wire::convert::request::marked;
 use remuda_wire::{name, v1};
 
-use super::{marked, read_in};
+use super::read_in;
 use crate::access::About;
 use crate::failure::Failure;
 use crate::pages::query_hash;

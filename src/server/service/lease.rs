@@ -16,13 +16,13 @@ use remuda_registry::request::{OutcomeRow, Record};
 use remuda_registry::{Outcome, Request as Proposal};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::lease::{cancel_in, lease_out, met_out, renewals_in, return_in, with_worker};
-use remuda_wire::convert::request::id_in;
+use remuda_wire::convert::request::{id_in, marked};
 use remuda_wire::{name, reasons, v1};
 use tonic::{Response, Status, Streaming};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{marked, read_in, returns, stream};
+use super::{read_in, returns, stream};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;

@@ -25,44 +25,12 @@ pub mod worker;
 
 use std::time::Duration;
 
-use remuda_registry::{Command, Request, RequestMark, Revision};
+use remuda_registry::Revision;
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::request::mark_in;
 use remuda_wire::v1;
-use serde::Serialize;
 
 /// How long a call may take at most beside its wait.
 const PATIENCE: Duration = Duration::from_secs(15);
-
-/// The request of a command with its mark.
-///
-/// # Errors
-/// All violations of the command and of the request's options.
-fn marked(
-    method: &'static str,
-    options: Option<&v1::RequestOptions>,
-    command: Result<Command, Violations>,
-) -> Result<Request, Violations> {
-    let (command, mark) = mark_of(method, options, command)?;
-    Ok(Request { mark, command })
-}
-
-/// What a request asks for, and its mark, by which a retry is recognized.
-///
-/// # Errors
-/// Violations of both.
-fn mark_of<T: Serialize>(
-    method: &'static str,
-    options: Option<&v1::RequestOptions>,
-    effect: Result<T, Violations>,
-) -> Result<(T, Option<RequestMark>), Violations> {
-    let (effect, mut found) = match effect {
-        Ok(effect) => (Some(effect), Violations::default()),
-        Err(found) => (None, found),
-    };
-    let mark = mark_in(&mut found, "request", options, method, effect.as_ref());
-    found.finish(effect.map(|effect| (effect, mark)))
-}
 
 /// Checks how fresh a read is asked to be.
 fn read_in(found: &mut Violations, options: Option<&v1::ReadOptions>) {

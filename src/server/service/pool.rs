@@ -12,12 +12,13 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{Command, Outcome, PoolId, Request as Proposal, RequestMark, Revision};
 use remuda_wire::convert::pool::{Update, counts_out, create_in, delete_in, merged, pool_out, spec_out, update_in};
+use remuda_wire::convert::request::{mark_of, marked};
 use remuda_wire::convert::{Violations, duration, word};
 use remuda_wire::{name, reasons, v1};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{job_keys, mark_of, marked, probes, queue, read_in};
+use super::{job_keys, probes, queue, read_in};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use remuda_registry::Outcome;
 use remuda_wire::convert::failure_policy::resume_probe_in;
+use remuda_wire::convert::request::marked;
 use remuda_wire::v1;
 
-use super::marked;
 use crate::failure::Failure;
 use crate::replica::Replica;
 

@@ -7,6 +7,7 @@ use remuda_registry::command::Operation;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Command, Outcome, Revision};
 use remuda_wire::convert::Violations;
+use remuda_wire::convert::request::marked;
 use remuda_wire::convert::worker::{OperatorRequest, drain_in, of_lease, operate_in, states_in};
 use remuda_wire::mask::{ReadMask, is_path};
 use remuda_wire::{name, selector, v1};
@@ -14,7 +15,7 @@ use tonic::Response;
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{history, marked, read_in};
+use super::{history, read_in};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::method::method;

@@ -32,6 +32,7 @@ use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::raft::AppliedEntry;
 use crate::replica::Replica;
+use crate::ring::Ring;
 
 /// Bounds of what is kept and read.
 mod limits {
@@ -49,57 +50,34 @@ mod limits {
 }
 
 /// Recent entries.
-#[derive(Default)]
-pub struct Ledger {
-    kept: Mutex<LedgerEntries>,
-}
+pub struct Ledger(Mutex<Ring<AppliedEntry>>);
 
-#[derive(Default)]
-struct LedgerEntries {
-    entries: VecDeque<AppliedEntry>,
-    commands: usize,
-    /// Every entry above this one is kept.
-    floor: Revision,
-}
-
-/// What the ledger has from a revision on.
-enum RecentEntries {
-    /// These, in order and without gaps; none where nothing has come yet.
-    Entries(Vec<AppliedEntry>),
-    /// It begins only after this revision.
-    After(Revision),
+impl Default for Ledger {
+    fn default() -> Self {
+        Self(Mutex::new(Ring::new(limits::ENTRIES, limits::COMMANDS)))
+    }
 }
 
 impl Ledger {
     /// Adds an entry.
     pub fn add(&self, published: AppliedEntry) {
-        let mut kept = self.kept.lock();
-        kept.commands += commands(&published);
-        kept.entries.push_back(published);
-        while kept.entries.len() > limits::ENTRIES || kept.commands > limits::COMMANDS {
-            let Some(oldest) = kept.entries.pop_front() else { break };
-            kept.commands -= commands(&oldest);
-            kept.floor = oldest.revision;
-        }
+        let commands = published.executed.as_ref().map_or(0, |executed| executed.results.len());
+        self.0.lock().push(published.revision, commands, published);
     }
 
     /// Removes all: the state was loaded or replaced at `revision`.
     pub fn jumped(&self, revision: Revision) {
-        *self.kept.lock() = LedgerEntries { floor: revision, ..LedgerEntries::default() };
+        self.0.lock().restart(revision);
     }
 
-    fn since(&self, next: Revision) -> RecentEntries {
-        let kept = self.kept.lock();
-        if next <= kept.floor {
-            return RecentEntries::After(kept.floor);
+    /// Entries from `next` on, without gaps; none where nothing has come yet. Or the revision after which the ledger begins.
+    fn since(&self, next: Revision) -> Result<Vec<AppliedEntry>, Revision> {
+        let kept = self.0.lock();
+        if next <= kept.floor() {
+            return Err(kept.floor());
         }
-        let start = kept.entries.partition_point(|entry| entry.revision < next);
-        RecentEntries::Entries(kept.entries.iter().skip(start).take(limits::AT_ONCE).cloned().collect())
+        Ok(kept.since(next).take(limits::AT_ONCE).map(|(_, entry)| entry.clone()).collect())
     }
-}
-
-fn commands(published: &AppliedEntry) -> usize {
-    published.executed.as_ref().map_or(0, |executed| executed.results.len())
 }
 
 /// The committed entries from a revision on.
@@ -145,15 +123,15 @@ impl LogStream {
             }
             let _ = head.borrow_and_update();
             match self.publisher.ledger().since(self.next) {
-                RecentEntries::After(floor) => self.begin_earlier(floor).await?,
-                RecentEntries::Entries(entries) if entries.is_empty() => {
+                Err(floor) => self.begin_earlier(floor).await?,
+                Ok(entries) if entries.is_empty() => {
                     let changed = tokio::time::timeout(limits::READ_EVERY, head.changed());
                     tokio::select! {
                         _ = changed => {}
                         () = self.replica.closing.cancelled() => return Ok(None),
                     }
                 }
-                RecentEntries::Entries(entries) => {
+                Ok(entries) => {
                     let wanted = |entry: &&AppliedEntry| self.until.is_none_or(|until| entry.revision <= until);
                     self.ready.extend(entries.iter().filter(wanted).map(entry_out));
                     if self.ready.is_empty() {
@@ -273,8 +251,8 @@ mod tests {
 
     fn revisions(ledger: &Ledger, next: u64) -> Result<Vec<u64>, u64> {
         match ledger.since(Revision(next)) {
-            RecentEntries::Entries(entries) => Ok(entries.iter().map(|entry| entry.revision.0).collect()),
-            RecentEntries::After(floor) => Err(floor.0),
+            Ok(entries) => Ok(entries.iter().map(|entry| entry.revision.0).collect()),
+            Err(floor) => Err(floor.0),
         }
     }
 

@@ -10,7 +10,6 @@
 //!
 //! Never here: waiting; this runs in the apply task.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,6 +25,7 @@ use crate::hub::Hub;
 use crate::metrics::Metrics;
 use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
+use crate::ring::Ring;
 
 /// Digests kept, of the last revisions.
 const DIGESTS: usize = 10_000;
@@ -84,7 +84,7 @@ pub struct Publisher {
     minutes: Arc<Minutes>,
     /// The last term in which this replica has led; 0 before the first.
     led: AtomicU64,
-    digests: Mutex<VecDeque<(Revision, Digest)>>,
+    digests: Mutex<Ring<Digest>>,
     ledger: Ledger,
 }
 
@@ -96,21 +96,19 @@ impl Publisher {
             metrics,
             minutes,
             led: AtomicU64::new(0),
-            digests: Mutex::default(),
+            digests: Mutex::new(Ring::new(DIGESTS, 0)),
             ledger: Ledger::default(),
         })
     }
 
     /// The digest after `revision`, if it is kept.
     pub fn digest(&self, revision: Revision) -> Option<Digest> {
-        let digests = self.digests.lock();
-        let at = digests.binary_search_by_key(&revision, |(revision, _)| *revision).ok()?;
-        digests.get(at).map(|(_, digest)| *digest)
+        self.digests.lock().since(revision).next().filter(|(at, _)| *at == revision).map(|(_, digest)| *digest)
     }
 
     /// The first revision whose digest is kept, if any is.
     pub fn first_digest(&self) -> Option<Revision> {
-        self.digests.lock().front().map(|(revision, _)| *revision)
+        self.digests.lock().since(Revision(0)).next().map(|(revision, _)| revision)
     }
 
     /// Recent entries.
@@ -157,11 +155,7 @@ impl Sink for Publisher {
         published.frame = None;
         log_events(published.term == self.led.load(Ordering::Relaxed), &published);
         if let Some(digest) = published.digest {
-            let mut digests = self.digests.lock();
-            if digests.len() == DIGESTS {
-                digests.pop_front();
-            }
-            digests.push_back((published.revision, digest));
+            self.digests.lock().push(published.revision, 0, digest);
         }
         // The ledger has an entry before the hub's head reaches it.
         self.ledger.add(published.clone());
@@ -169,7 +163,7 @@ impl Sink for Publisher {
     }
 
     fn jumped(&self, revision: Revision) {
-        self.digests.lock().clear();
+        self.digests.lock().restart(revision);
         self.minutes.jumped(revision);
         self.ledger.jumped(revision);
         self.hub.jumped(revision);

@@ -1,6 +1,6 @@
 //! What makes a write safe to send again: ids, windows, identity.
 
-use remuda_registry::{ClientId, Identity, LogTime, RequestId, RequestMark};
+use remuda_registry::{ClientId, Command, Identity, LogTime, Request, RequestId, RequestMark};
 use serde::Serialize;
 
 use super::Violations;
@@ -34,9 +34,39 @@ pub fn id_out(id: &RequestId) -> String {
     }
 }
 
+/// The request of a command with its mark.
+///
+/// # Errors
+/// All violations of the command and of the request's options.
+pub fn marked(
+    method: &'static str,
+    options: Option<&v1::RequestOptions>,
+    command: Result<Command, Violations>,
+) -> Result<Request, Violations> {
+    let (command, mark) = mark_of(method, options, command)?;
+    Ok(Request { mark, command })
+}
+
+/// What a request asks for, and its mark, by which a retry is recognized.
+///
+/// # Errors
+/// Violations of both.
+pub fn mark_of<T: Serialize>(
+    method: &'static str,
+    options: Option<&v1::RequestOptions>,
+    effect: Result<T, Violations>,
+) -> Result<(T, Option<RequestMark>), Violations> {
+    let (effect, mut found) = match effect {
+        Ok(effect) => (Some(effect), Violations::default()),
+        Err(found) => (None, found),
+    };
+    let mark = mark_in(&mut found, "request", options, method, effect.as_ref());
+    found.finish(effect.map(|effect| (effect, mark)))
+}
+
 /// The mark of a request, or `None` for one that is not safe to retry. `effect` is what was asked: everything that
 /// decides the effect, as it was sent. Without it the options are only checked.
-pub fn mark_in(
+pub(super) fn mark_in(
     found: &mut Violations,
     field: &str,
     options: Option<&v1::RequestOptions>,

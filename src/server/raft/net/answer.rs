@@ -9,7 +9,7 @@ use bytes::Bytes;
 use remuda_registry::{Outcome, Refusal, ReplicaId, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::propose::{Committed, LeaderHint, ProposeError, Proposed};
+use crate::raft::propose::{Committed, LeaderHint, ProposeError, Proposed};
 
 const VERSION: u8 = 1;
 /// Room from the start: what most answers take.

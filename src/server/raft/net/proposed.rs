@@ -17,8 +17,8 @@ use remuda_wire::raft::v1 as peer;
 use tonic::{Status, Streaming};
 
 use super::answer;
-use crate::propose::Proposer;
 use crate::raft::node::Node;
+use crate::raft::propose::Proposer;
 
 /// No call of a peer waits longer: a client's longest wait is an hour.
 const PATIENCE_MAX: Duration = Duration::from_secs(2 * 3_600);

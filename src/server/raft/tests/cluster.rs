@@ -15,9 +15,9 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 use super::ports::Ports;
-use crate::propose::{Committed, Proposed};
 use crate::raft::data_dir::DataDir;
 use crate::raft::log::{LogOptions, LogStore};
+use crate::raft::propose::{Committed, Proposed};
 use crate::raft::types::Member;
 use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink, StartError};
 

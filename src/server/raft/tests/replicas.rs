@@ -8,8 +8,8 @@ use remuda_registry::{Command, LogTime, Outcome, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, PATIENCE, commit, eventually, propose};
-use crate::propose::ProposeError;
 use crate::raft::ReadError;
+use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::folder::Folder;
 use crate::raft::types::Membership;

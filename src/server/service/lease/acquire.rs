@@ -14,7 +14,7 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::Labels;
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
 use remuda_wire::convert::lease::{acquire_in, with_worker};
-use remuda_wire::convert::request::id_out;
+use remuda_wire::convert::request::{id_out, marked};
 use remuda_wire::convert::{duration, map_of};
 use remuda_wire::{name, reasons, v1};
 
@@ -23,7 +23,6 @@ use crate::failure::Failure;
 use crate::hub::Key;
 use crate::renewals;
 use crate::replica::{Replica, WriteResult};
-use crate::service::marked;
 
 /// How often a waiting acquire checks its contact with the leader.
 const CHECK_EVERY: Duration = Duration::from_millis(250);

@@ -1,0 +1,105 @@
+//! The queue's bound, groups, and when a frame goes.
+
+use remuda_registry::{Command, LogTime};
+
+use super::*;
+
+#[tokio::test]
+async fn a_full_queue_refuses_commands_until_some_have_left_it() {
+    // No task drains it.
+    let (sender, mut queue) = mpsc::unbounded_channel();
+    let batcher = Batcher::new(sender, RaftMetrics::default());
+    let ticks = |count| batcher.propose(None, vec![Request::unmarked(Command::Tick); count], Instant::now());
+    let late = Err(unknown("the deadline passed before the answer came"));
+    let full = Err(not_accepted("the leader's queue is full"));
+    let mut answers = ticks(QUEUE_COMMANDS_MAX + 1).await;
+    assert_eq!(answers.pop().as_ref(), Some(&full));
+    assert!(answers.iter().all(|answer| *answer == late));
+    assert_eq!(ticks(1).await.first(), Some(&full), "callers that have gone leave their commands in the queue");
+    drop(queue.try_recv().unwrap());
+    assert_eq!(ticks(GROUP_COMMANDS_MAX + 1).await, [vec![late; GROUP_COMMANDS_MAX], vec![full]].concat());
+}
+
+#[test]
+fn a_frame_is_bounded_in_commands_and_in_bytes_and_holds_at_least_one() {
+    let frames = |sizes: Vec<(usize, usize)>| {
+        let mut gathered = VecDeque::from(sizes);
+        let mut frames = Vec::new();
+        while !gathered.is_empty() {
+            frames.push(next_frame(&mut gathered, |size| *size));
+        }
+        frames
+    };
+    assert_eq!(frames(vec![(1, 10); 300]).iter().map(Vec::len).collect::<Vec<_>>(), [256, 44]);
+    assert_eq!(frames(vec![(60, 10); 9]).iter().map(Vec::len).collect::<Vec<_>>(), [4, 4, 1], "groups stay whole");
+    let of = |sizes: &[usize]| sizes.iter().map(|size| (1, *size)).collect::<Vec<_>>();
+    let half = FRAME_BYTES_MAX / 2;
+    assert_eq!(frames(of(&[half, half, 1, half])), [of(&[half, half]), of(&[1, half])]);
+    let large = COMMAND_BYTES_MAX;
+    assert_eq!(frames(of(&[1, large, large, 1])), [of(&[1]), of(&[large]), of(&[large]), of(&[1])]);
+}
+
+fn frame(requests: Vec<Request>) -> Vec<u8> {
+    Frame { term: 0, stamp: LogTime(0), wall_ms: 0, gap: false, requests }.encode()
+}
+
+#[test]
+fn what_a_follower_hands_on_and_nobody_here_understands_never_enters_the_log() {
+    let mut bytes = frame(vec![Request::unmarked(Command::Tick)]);
+    // The last byte is the command's number: one of a later release.
+    *bytes.last_mut().unwrap() = 0x7f;
+    assert_eq!(EncodedRequests::of_frame(&bytes).map(|requests| requests.count()), Some(1));
+    assert!(group_frame(&bytes).is_err());
+}
+
+#[test]
+fn groups_hold_all_commands_in_their_order_and_a_large_one_goes_alone() {
+    let request = |bytes: usize| {
+        let (pool, actor) = ("p".into(), "a".repeat(bytes).as_str().into());
+        Request::unmarked(Command::DeletePool { pool, etag: None, actor })
+    };
+    let encoded = |sizes: &[usize]| {
+        let mut group = EncodedRequests::default();
+        for bytes in sizes {
+            group.push(&request(*bytes));
+        }
+        Part::Group(group)
+    };
+    let parts = |sizes: &[usize]| group(&sizes.iter().map(|bytes| request(*bytes)).collect::<Vec<_>>());
+    assert_eq!(parts(&[]), []);
+    let many: Vec<usize> = (0..GROUP_COMMANDS_MAX * 2 + 3).collect();
+    let expected: Vec<Part> = many.chunks(GROUP_COMMANDS_MAX).map(encoded).collect();
+    assert_eq!(parts(&many), expected);
+    let large = GROUP_BYTES_MAX + 1;
+    assert_eq!(parts(&[1, 2, large, 3, 4]), [encoded(&[1, 2]), encoded(&[large]), encoded(&[3, 4])]);
+    let sizes = parts(&[1, COMMAND_BYTES_MAX, 2]);
+    let [first, Part::TooLarge(bytes), last] = sizes.as_slice() else { panic!("{} parts", sizes.len()) };
+    assert!(*bytes > COMMAND_BYTES_MAX && (first, last) == (&encoded(&[1]), &encoded(&[2])));
+}
+
+#[test]
+fn what_a_follower_hands_on_is_grouped_as_if_it_was_proposed_here() {
+    for count in [0, 1, GROUP_COMMANDS_MAX, GROUP_COMMANDS_MAX + 1] {
+        let requests = vec![Request::unmarked(Command::Tick); count];
+        let here = group(&requests);
+        assert_eq!(group_frame(&frame(requests)), Ok(here), "{count}");
+    }
+}
+
+#[test]
+fn a_frame_waits_until_it_has_as_much_as_is_under_way_or_that_has_ended() {
+    let pipeline = Arc::new(Pipeline::default());
+    let enter = |commands| Pipeline::enter(&pipeline, commands);
+    let first = enter(1).expect("nothing is under way");
+    let second = enter(1).expect("a second caller does not wait");
+    assert_eq!(enter(1).err(), Some(Lack::Commands));
+    let third = enter(2).expect("as many as are under way");
+    assert_eq!(enter(3).err(), Some(Lack::Commands));
+    drop((first, second));
+    let fourth = enter(2).expect("the first have ended");
+    let full = enter(FRAME_COMMANDS_MAX).expect("it cannot hold more");
+    let last = enter(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
+    assert_eq!(enter(FRAME_COMMANDS_MAX).err(), Some(Lack::Place));
+    drop((third, fourth, full, last));
+    assert!(enter(1).is_ok());
+}
