@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AccountId, AgentId, JobId, PoolId, Revision, SessionId, Token, WaiterId, WorkerId};
 use crate::refusal::Refusal;
 use crate::time::{LogTime, Millis};
-use crate::worker::{Cause, RunStage, StateKind, Verdict};
+use crate::worker::{Cause, RunStage, StateKind, Verdict, Worker};
 
 /// What a command did.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,6 +209,25 @@ pub struct Grant {
     pub unclaimed: bool,
     /// True where the worker is on probation after a retry.
     pub probation: bool,
+}
+
+impl Grant {
+    /// The lease of a worker, if it has one.
+    pub fn of(worker: &Worker, endpoint: Arc<str>) -> Option<Self> {
+        let lease = worker.lease()?;
+        Some(Self {
+            worker: worker.id.clone(),
+            epoch: lease.epoch,
+            job: lease.job.clone(),
+            agent: worker.agent.clone(),
+            endpoint,
+            revision: lease.granted.revision,
+            deadline: worker.lease_ends_at()?,
+            ttl: lease.ttl,
+            unclaimed: !lease.claimed,
+            probation: lease.probation,
+        })
+    }
 }
 
 /// A renewal that was granted.

@@ -260,19 +260,8 @@ impl State {
     /// The live lease of a worker as its holder gets it; `None` where the epoch is not live.
     pub fn grant(&self, id: &WorkerId, epoch: Token) -> Option<Grant> {
         let worker = self.workers.get(id)?;
-        let lease = worker.lease().filter(|lease| lease.epoch == epoch)?;
         let agent = worker.session.and_then(|_| self.agents.get(&worker.agent));
-        Some(Grant {
-            worker: id.clone(),
-            epoch,
-            job: lease.job.clone(),
-            agent: worker.agent.clone(),
-            endpoint: agent.map_or_else(|| Arc::from(""), |agent| agent.endpoint.clone()),
-            revision: lease.granted.revision,
-            deadline: worker.lease_ends_at().expect("a leased worker's lease has an end"),
-            ttl: lease.ttl,
-            unclaimed: !lease.claimed,
-            probation: lease.probation,
-        })
+        let endpoint = agent.map_or_else(|| Arc::from(""), |agent| agent.endpoint.clone());
+        Grant::of(worker, endpoint).filter(|grant| grant.epoch == epoch)
     }
 }

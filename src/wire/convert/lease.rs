@@ -5,7 +5,7 @@ use std::fmt::Display;
 use remuda_registry::command::AcquireWorker;
 use remuda_registry::lease::{JobOutcome, Renewal};
 use remuda_registry::limits::{COUNT_MAX, WAIT_MAX};
-use remuda_registry::outcome::{GrantedRenewal, PriorState};
+use remuda_registry::outcome::{Grant, GrantedRenewal, PriorState};
 use remuda_registry::selector::Labels;
 use remuda_registry::worker::Worker;
 use remuda_registry::{Command, JobId, LogTime, Millis, RefusalCode, SecretHash, Token};
@@ -152,27 +152,40 @@ pub const fn met_out(was: &PriorState) -> &'static str {
 
 /// The lease that a worker is under, as a message has it.
 pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Lease> {
-    let lease = worker.lease()?;
-    let deadline = worker.lease_ends_at()?;
-    let remaining = deadline.since(now);
+    let (lease, grant) = worker.lease().zip(Grant::of(worker, endpoint.into()))?;
     Some(v1::Lease {
-        worker: name::worker_name(&worker.id),
-        epoch: lease.epoch.0,
-        job_id: lease.job.to_string(),
-        job_labels: map_of(&lease.job_labels),
-        deadline_ms: deadline.0,
-        remaining: Some(duration(remaining)),
-        renew_after: Some(duration(if lease.claimed { renew_after(remaining) } else { Millis(0) })),
-        granted_revision: lease.granted.revision.0,
-        execution_endpoint: endpoint.to_owned(),
         agent_silent: worker.agent_silent(),
         interrupted: lease.interrupted,
-        unclaimed: !lease.claimed,
-        probation: lease.probation,
         granted_at: timestamp(lease.granted.wall_ms),
-        holder: lease.holder.to_string(),
-        ..Default::default()
+        ..grant_out(&grant, &lease.job_labels, &lease.holder, now, renew_after)
     })
+}
+
+/// The lease of a grant. `renew_in` says when to renew, by the time that remains; an unclaimed one is to be renewed at once.
+pub fn grant_out(
+    grant: &Grant,
+    job_labels: &Labels,
+    holder: &str,
+    now: LogTime,
+    renew_in: impl FnOnce(Millis) -> Millis,
+) -> v1::Lease {
+    let remaining = grant.deadline.since(now);
+    v1::Lease {
+        worker: name::worker_name(&grant.worker),
+        epoch: grant.epoch.0,
+        job_id: grant.job.to_string(),
+        job_labels: map_of(job_labels),
+        deadline_ms: grant.deadline.0,
+        remaining: Some(duration(remaining)),
+        renew_after: Some(duration(if grant.unclaimed { Millis(0) } else { renew_in(remaining) })),
+        granted_revision: grant.revision.0,
+        execution_endpoint: grant.endpoint.to_string(),
+        agent_silent: grant.endpoint.is_empty(),
+        unclaimed: grant.unclaimed,
+        probation: grant.probation,
+        holder: holder.to_owned(),
+        ..Default::default()
+    }
 }
 
 /// The same lease with what its holder wants to know of the worker.

@@ -13,10 +13,9 @@ use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::Labels;
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
-use remuda_wire::convert::lease::{acquire_in, with_worker};
+use remuda_wire::convert::lease::{acquire_in, grant_out, with_worker};
 use remuda_wire::convert::request::{id_out, marked};
-use remuda_wire::convert::{duration, map_of};
-use remuda_wire::{name, reasons, v1};
+use remuda_wire::{reasons, v1};
 
 use crate::access::{self, About, Share};
 use crate::failure::Failure;
@@ -170,7 +169,8 @@ impl AcquireCall {
         let (revision, grants) = granted?;
         let mut leases = replica.node.read(|state| {
             let lease = |grant: &Grant| {
-                let lease = self.lease_of(grant, times);
+                let renew_in = |remaining| renewals::renew_in(remaining, times.fair);
+                let lease = grant_out(grant, &self.labels, &self.holder, times.now, renew_in);
                 match state.worker(&grant.worker) {
                     Some(worker) => with_worker(lease, state.labels(worker), worker),
                     None => lease,
@@ -181,28 +181,6 @@ impl AcquireCall {
         // One lease is not listed, and so not copied.
         let lease = if leases.len() == 1 { leases.pop() } else { leases.first().cloned() };
         Ok((revision, v1::AcquireWorkerResponse { header: None, lease, waited: self.waited, leases }))
-    }
-
-    /// The lease of a grant. An unclaimed one is to be renewed at once.
-    fn lease_of(&self, grant: &Grant, times: &LeaseTimes) -> v1::Lease {
-        let remaining = grant.deadline.since(times.now);
-        let renew_after = if grant.unclaimed { Millis(0) } else { renewals::renew_in(remaining, times.fair) };
-        v1::Lease {
-            worker: name::worker_name(&grant.worker),
-            epoch: grant.epoch.0,
-            job_id: grant.job.to_string(),
-            job_labels: map_of(&self.labels),
-            deadline_ms: grant.deadline.0,
-            remaining: Some(duration(remaining)),
-            renew_after: Some(duration(renew_after)),
-            granted_revision: grant.revision.0,
-            execution_endpoint: grant.endpoint.to_string(),
-            agent_silent: grant.endpoint.is_empty(),
-            unclaimed: grant.unclaimed,
-            probation: grant.probation,
-            holder: self.holder.to_string(),
-            ..Default::default()
-        }
     }
 }
 
