@@ -33,7 +33,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::{AgentConfig, CgroupMode, OnStop, WorkerConfig};
 use crate::host::capability::Switches;
-use crate::host::{Host, Lease};
+use crate::host::{Host, LeasePaths};
 use crate::metrics;
 use crate::metrics::Metrics;
 use crate::os::{code_pages, orphans};
@@ -245,7 +245,7 @@ impl Agent {
                 }
             };
             // A root that was made ahead ends with its lease, or without one at the agent's end.
-            let is_lease = |lease: &Lease| crate::supervisor::is_prepared(lease).unwrap_or(true);
+            let is_lease = |lease: &LeasePaths| crate::supervisor::is_prepared(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE));
                 ending.spawn(async move {

@@ -69,7 +69,7 @@ pub enum Command {
     },
     /// A worker for a job.
     AcquireWorker(Box<AcquireWorker>),
-    /// Never mind the acquire with this id, whether it came, waits, was granted, or is still to come.
+    /// Cancels the acquire with this request id: one that waits, was granted, or has not arrived yet.
     CancelAcquire {
         /// The id of the acquire.
         request: RequestId,

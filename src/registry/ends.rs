@@ -1,7 +1,7 @@
-//! When things are over that have a slot each: workers' states, remembered outcomes.
+//! Deadlines of workers' states and of remembered outcomes, by their slots.
 //!
-//! In use most of them change or go long before their end. So an end that is some seconds ahead is only noted, and takes its place
-//! among the others when it has stood for some seconds.
+//! Most are moved or removed long before they are due. So a deadline that is some seconds ahead is only noted, and is sorted in
+//! when it has stayed the same for some seconds.
 //!
 //! Invariants
 //! * The order has every end that is less than [`YOUNG`] ahead.

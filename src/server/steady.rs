@@ -1,7 +1,6 @@
-//! Large files are written steadily: in parts, each on the disk before the next.
+//! Incremental syncing: large files are written in parts, each on the disk before the next.
 //!
-//! Else the system keeps a file in memory until it is synced as a whole. That takes tens of milliseconds and more, and the syncs of
-//! the log's journal, for which callers wait, wait behind it.
+//! To sync a large file at once blocks the Raft log's syncs, for which callers wait, for tens of milliseconds.
 //!
 //! Never here: what is in a file.
 

@@ -25,7 +25,7 @@ use remuda_wire::v1::Declaration;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{Lease, OUTCOME, Roots};
+use crate::host::{LeasePaths, OUTCOME, Roots};
 use crate::os::{open, record};
 
 /// In a note: nothing is claimed any more.
@@ -104,7 +104,7 @@ fn note(roots: &Roots) -> PathBuf {
 }
 
 /// The word in a lease's marker, if there is a marker and it holds one.
-fn word(lease: &Lease) -> Option<String> {
+fn word(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
     let folder = open::open_folder(&lease.work(), openat2).ok().flatten()?;
     let file = marker(folder.as_fd(), openat2)?;

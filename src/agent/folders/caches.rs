@@ -28,7 +28,7 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{Lease, OUTCOME, Roots};
+use crate::host::{LeasePaths, OUTCOME, Roots};
 use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
@@ -92,7 +92,7 @@ pub(crate) fn store(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
 
-fn held(lease: &Lease) -> PathBuf {
+fn held(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn are_possible(roots: &Roots) -> bool {
 /// Gives a lease the cache of this name, before its first command. `is_wanted`: else it begins with an empty one, which replaces that.
 /// `uid`: the job's user. To be repeated after any failure or crash.
 pub(crate) fn take(
-    lease: &Lease,
+    lease: &LeasePaths,
     name: &str,
     uid: Option<u32>,
     (is_wanted, has_project): (bool, bool),
@@ -154,13 +154,13 @@ pub(crate) fn take(
 }
 
 /// A project is sent under this lease: its working folder is to be kept, if anything is.
-pub(crate) fn note_project(lease: &Lease) -> io::Result<()> {
+pub(crate) fn note_project(lease: &LeasePaths) -> io::Result<()> {
     missing_is_fine(record::private(&held(lease).join(HAS_PROJECT)).map(drop))
 }
 
 /// Takes a lease's cache back, and gives its name; none where it has none, or the host was restarted under its job. To be repeated after
 /// any failure or crash.
-pub(crate) fn keep(lease: &Lease) -> io::Result<Option<String>> {
+pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
     let (roots, held, boot_id) = (lease.roots(), held(lease), process::boot_id()?);
     let record = record_of(&held).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| are_possible(roots)) else { return Ok(None) };

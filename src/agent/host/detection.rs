@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use super::{Host, Lease, user_ids};
+use super::{Host, LeasePaths, user_ids};
 use crate::host::capability::{Capabilities, Switches};
 use crate::host::reach;
 use crate::host::user_ids::UserIds;
@@ -144,7 +144,7 @@ impl Host {
     }
 }
 
-impl Lease {
+impl LeasePaths {
     /// The lease of a job that is about to start, with the user that its worker has from then on. Where that has a number
     /// of an earlier range it gets another before a first try: it was cleaned, and nothing has run since.
     pub(crate) fn renewed(&self, first: bool, folders: &[PathBuf]) -> io::Result<Self> {

@@ -317,8 +317,8 @@ impl Roots {
     }
 
     /// The lease with this epoch; nothing of it need exist.
-    pub fn lease(&self, epoch: u64) -> Lease {
-        Lease { roots: self.clone(), epoch, execution: None }
+    pub fn lease(&self, epoch: u64) -> LeasePaths {
+        LeasePaths { roots: self.clone(), epoch, execution: None }
     }
 
     /// Epochs of the leases that have a folder, sorted.
@@ -370,16 +370,16 @@ impl Roots {
     }
 }
 
-/// What belongs to one lease, and to one of its executions.
+/// The paths and marks of one lease on this host, or of one of its executions.
 #[derive(Debug, Clone)]
-pub struct Lease {
+pub struct LeasePaths {
     roots: Roots,
     epoch: u64,
     /// The execution that is meant; none for the lease's own command.
     execution: Option<Arc<str>>,
 }
 
-impl Lease {
+impl LeasePaths {
     /// The lease's epoch.
     pub fn epoch(&self) -> u64 {
         self.epoch

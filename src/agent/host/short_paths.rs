@@ -26,7 +26,7 @@ use std::{fs, io};
 
 use remuda_daemon::files;
 
-use super::{Lease, Roots};
+use super::{LeasePaths, Roots};
 use crate::sandbox;
 
 /// Where each job finds its folders. On the host these are empty, and only there to be covered.
@@ -48,7 +48,7 @@ pub(crate) struct ShortPaths {
 
 impl ShortPaths {
     /// The ways to a lease's folders that end so; of several to one folder the first, and without any its own path.
-    pub(crate) fn ending(ends: Vec<(PathBuf, PathBuf)>, lease: &Lease) -> Self {
+    pub(crate) fn ending(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
         let way = |folder: PathBuf| {
             let end = ends.iter().find(|(_, there)| *there == folder);
             end.map_or(folder, |(end, _)| end.clone())
@@ -58,7 +58,7 @@ impl ShortPaths {
     }
 }
 
-impl Lease {
+impl LeasePaths {
     /// Makes the short ways where they are missing. Without them the folders' own paths serve.
     pub(crate) fn ways(&self) -> ShortPaths {
         static SAID: Once = Once::new();

@@ -144,7 +144,7 @@ impl Bench {
         benches
     }
 
-    pub(crate) async fn start(&self, epoch: u64, script: &str) -> Lease {
+    pub(crate) async fn start(&self, epoch: u64, script: &str) -> LeasePaths {
         let lease = self.roots.lease(epoch);
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
         let spec = JobSpec { job: "j-1".to_owned(), command, ..JobSpec::default() };
@@ -198,7 +198,7 @@ pub(crate) async fn sleeper_in(file: &Path) -> Pid {
     pid
 }
 
-pub(crate) async fn ended(lease: &Lease) -> supervisor::Exit {
+pub(crate) async fn ended(lease: &LeasePaths) -> supervisor::Exit {
     until("the job's end", || !matches!(supervisor::execution_state(lease).unwrap(), ExecutionState::Running { .. }))
         .await;
     match supervisor::execution_state(lease).unwrap() {

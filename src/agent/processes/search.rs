@@ -30,7 +30,7 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use crate::host::{Lease, MARK, Roots};
+use crate::host::{LeasePaths, MARK, Roots};
 use crate::os::cgroup::Cgroup;
 use crate::os::listing::Listing;
 use crate::os::process::{Id, Process};
@@ -103,7 +103,7 @@ impl Scope {
     }
 
     /// All executions of these leases.
-    pub(super) fn executions(&self) -> io::Result<Vec<Lease>> {
+    pub(super) fn executions(&self) -> io::Result<Vec<LeasePaths>> {
         let leases = self.epochs()?.into_iter().map(|epoch| self.roots.lease(epoch));
         Ok(leases.flat_map(|lease| executions::all(&lease)).collect())
     }

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::control::{Backoff, Control, StepError};
 use super::evidence::{Evidence, Tally};
 use super::search::{ProcessScan, Scope};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process;
 use crate::os::process::{Id, Process};
@@ -75,7 +75,7 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
 /// Ends one lease's processes, without cleaning up after them. True: observed that none is left.
 ///
 /// Nothing is started for the lease afterwards. To break it off, cancel the token and await it.
-pub(crate) async fn stop_lease(lease: &Lease, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
+pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
     // With the root that was made ahead for it.
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
     let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());

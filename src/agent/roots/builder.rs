@@ -23,7 +23,7 @@ use super::lease;
 use super::source::{self, Source};
 use super::store::{self, Current, Template};
 use crate::failpoint;
-use crate::host::{Host, Lease, Roots};
+use crate::host::{Host, LeasePaths, Roots};
 use crate::os::record;
 use crate::processes::{self, Control, Scope, StepError, Tally, Target};
 use crate::sandbox::root::{BASE, PREPARED, RootSpec, UPPER};
@@ -178,7 +178,7 @@ impl Builder {
     }
 
     /// A lease of which nothing is there, on a builder that has nothing of earlier ones.
-    async fn next_lease(&self) -> Result<Lease, StepError> {
+    async fn next_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))

@@ -21,7 +21,7 @@ use remuda_wire::v1::root_settings;
 use super::source;
 use super::store::{self, Current};
 use crate::config::is_reserved_variable;
-use crate::host::{Lease, MARK, Roots, outcome_file};
+use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
 use crate::sandbox::root::{Device, HOME, LOCK, Made, Network, ROOT, RootPlace, RootSpec, SPEC};
 use crate::sandbox::{HelperTask, user_names};
@@ -102,7 +102,7 @@ pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, folders: Ve
 }
 
 /// Gives a lease its root, which need not be ready yet. To be repeated after any failure or crash, until its first command.
-pub(crate) fn give(lease: &Lease, spec: RootSpec, folders: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
+pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, folders: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
     let roots = lease.roots();
     let spec = RootSpec { further: supervisor::give_folders(roots, folders, Some(spec.ids))?, ..spec };
     let mut fitting = None;
@@ -122,7 +122,7 @@ pub(crate) fn give(lease: &Lease, spec: RootSpec, folders: &[PathBuf], has_cache
 }
 
 /// Starts the maker of a root, and gives the root's folder.
-pub(super) fn begin(token: &Lease, spec: &RootSpec) -> io::Result<PathBuf> {
+pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
     let (folder, group) = (folder_of(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     store::hold(&spec.template, &folder.join("template"))?;
@@ -162,7 +162,7 @@ pub(crate) fn has_failed(roots: &Roots) -> bool {
 
 /// Ends and removes the roots of a worker that has no job: it is retired, or its agent stops.
 pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
-    let tokens: Vec<Lease> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
+    let tokens: Vec<LeasePaths> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
     for token in &tokens {
         if supervisor::is_prepared(token)? {
             return Ok(());
@@ -177,7 +177,7 @@ pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
 }
 
 /// Kills all of a root that no job has, and sets its folder aside.
-fn discard(token: &Lease) -> io::Result<()> {
+fn discard(token: &LeasePaths) -> io::Result<()> {
     const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
     if let Some(group) = token.group() {
         let began = std::time::Instant::now();
@@ -194,6 +194,6 @@ fn discard(token: &Lease) -> io::Result<()> {
     store::discard(&folder_of(token), token.roots())
 }
 
-fn folder_of(token: &Lease) -> PathBuf {
+fn folder_of(token: &LeasePaths) -> PathBuf {
     token.folder().join(ROOT)
 }

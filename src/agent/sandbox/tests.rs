@@ -7,7 +7,7 @@ use std::path::Path;
 use rustix::process::Signal;
 
 use crate::config::AgentConfig;
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::host::capability::Capabilities;
 use crate::host::trial::{Bench, ended, skip, until};
 use crate::os::process;
@@ -42,7 +42,7 @@ fn owned() -> Option<Bench> {
     None
 }
 
-fn output(lease: &Lease) -> String {
+fn output(lease: &LeasePaths) -> String {
     let mut text = Vec::new();
     while let Some(chunk) = supervisor::read_output(lease, Stream::Stdout, text.len() as u64, 1 << 16).unwrap() {
         text.extend(chunk.data);
@@ -59,7 +59,7 @@ async fn said(bench: &Bench, epoch: u64, script: &str) -> String {
 }
 
 /// Processes whose environment has this mark.
-fn marked(lease: &Lease) -> Vec<process::Process> {
+fn marked(lease: &LeasePaths) -> Vec<process::Process> {
     let entry = format!("{}={}", crate::host::MARK, lease.mark());
     let marked = |pid| matches!(process::environment_entry(pid, entry.as_bytes()), Ok(Some(_)));
     let all = process::all().unwrap().processes.into_iter();

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::limits;
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::notices;
 use crate::os::notices::Watch;
 
@@ -24,7 +24,7 @@ pub struct Changes {
 
 impl Changes {
     /// Those from now on.
-    pub fn of(lease: &Lease) -> Self {
+    pub fn of(lease: &LeasePaths) -> Self {
         Self { watch: notices::watch(&lease.records(), says_something).ok() }
     }
 

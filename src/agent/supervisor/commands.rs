@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::spec::Spec;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
 use crate::host::archive::{self, RECORD, Weight};
-use crate::host::{Lease, Roots};
+use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
@@ -76,7 +76,7 @@ pub(crate) struct CommandRecord {
 const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
 /// What is known of a lease's job; none if it ran no command, or nothing was kept.
-pub(crate) fn of(lease: &Lease) -> io::Result<Option<JobRecord>> {
+pub(crate) fn of(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     if let Some(kept) = archived(lease) {
         return Ok(Some(kept));
     }
@@ -85,16 +85,17 @@ pub(crate) fn of(lease: &Lease) -> io::Result<Option<JobRecord>> {
     Ok(archived(lease).or(live))
 }
 
-fn archived(lease: &Lease) -> Option<JobRecord> {
+fn archived(lease: &LeasePaths) -> Option<JobRecord> {
     // A power cut may have left a part of it.
     let kept: JobRecord = record::read(&kept_folder(&lease.execution(None)).join(RECORD)).ok()??;
     (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
 }
 
-fn live(lease: &Lease) -> io::Result<Option<JobRecord>> {
+fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     let mut all = executions::all(lease);
     all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR)));
-    let started = |one: &Lease| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
+    let started =
+        |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
     // The lease's own command stays the first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
@@ -119,7 +120,7 @@ fn live(lease: &Lease) -> io::Result<Option<JobRecord>> {
 }
 
 /// None for a copy, and for what was not started.
-fn command(execution: &Lease, spec: &Spec) -> io::Result<Option<CommandRecord>> {
+fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandRecord>> {
     let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
     let words = match &spec.helper {
@@ -163,13 +164,13 @@ fn cut(words: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// Where the archive has an execution's output.
-fn kept_folder(execution: &Lease) -> PathBuf {
+fn kept_folder(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().folder_of(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
 /// Up to `max` bytes of an execution's output from `offset` on, or from the next byte that is still there.
-pub(crate) fn peek(execution: &Lease, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
     let places = [stream.path(execution), kept_folder(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
     for place in &places {
@@ -207,7 +208,7 @@ pub(crate) fn keep(roots: &Roots, run: u64) {
     }
 }
 
-fn keep_one(lease: &Lease) -> io::Result<()> {
+fn keep_one(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = of(lease)? else { return Ok(()) };
     let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK);
     for command in &mut job.commands {

@@ -16,7 +16,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::SupervisorRecord;
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::{open, process};
 
 const OVER: &str = "over";
@@ -38,11 +38,11 @@ pub(crate) fn record_end(folder: &Path) {
 }
 
 /// Whether this lease's supervisor is gone and has not written that no process was left.
-pub(crate) fn was_killed(lease: &Lease, record: &SupervisorRecord) -> bool {
+pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
     !process::is_alive(record.supervisor) && !is_over(lease)
 }
 
 /// Whether the execution's supervisor has written that no process was left.
-pub(super) fn is_over(lease: &Lease) -> bool {
+pub(super) fn is_over(lease: &LeasePaths) -> bool {
     lease.records().join(OVER).exists()
 }

@@ -15,12 +15,12 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::mounts;
 
 /// Says that nothing is to be started for this lease any more. Afterwards a job of it is on record, or never starts. False:
 /// another process has locked the folder. It may be a supervisor that takes a job on, and it may keep the lock for ever.
-pub(crate) fn forbid(lease: &Lease) -> io::Result<bool> {
+pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
     // The job put a mount over its folder: what is there is not the lease's, and must stay as it is. That job is on
     // record, and none begins behind a mount.
     if !mounts::is_open_folder(&lease.folder()) && mounts::read()?.iter().any(|mount| mount.point == lease.folder()) {

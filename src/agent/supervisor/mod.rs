@@ -44,7 +44,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 
 use crate::failpoint;
-use crate::host::{Lease, MARK};
+use crate::host::{LeasePaths, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
 use crate::sandbox::root::RootPlace;
@@ -232,7 +232,7 @@ pub(crate) struct SupervisorRecord {
 /// Starts an execution with these further folders, and the lease's first in this root. Returns once its supervisor has taken it on;
 /// to be repeated after any failure or crash.
 pub(crate) async fn start(
-    lease: &Lease,
+    lease: &LeasePaths,
     job: &JobSpec,
     folders: Vec<PathBuf>,
     root: Option<RootPlace>,
@@ -243,7 +243,7 @@ pub(crate) async fn start(
 
 /// Writes the spec, and starts a supervisor that takes it on.
 async fn start_contained(
-    lease: &Lease,
+    lease: &LeasePaths,
     job: &JobSpec,
     folders: Vec<PathBuf>,
     containment: Containment,
@@ -315,7 +315,7 @@ fn reserve_name(name: &Path, of: &Path) -> io::Result<()> {
 }
 
 /// Whether starting is settled: the lease was stopped, or a supervisor has taken the execution on.
-pub(crate) fn settled(lease: &Lease) -> io::Result<Option<Result<StartOutcome, StartError>>> {
+pub(crate) fn settled(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
     }
@@ -331,7 +331,7 @@ fn make_fifo(path: &Path) -> io::Result<()> {
 }
 
 /// How a lease's execution stands.
-pub fn execution_state(lease: &Lease) -> io::Result<ExecutionState> {
+pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let folder = lease.records();
     let boot = process::boot_id()?;
     // Synced, it has its content in its slot at least.
@@ -381,7 +381,7 @@ fn exit(folder: &Path) -> io::Result<Option<Exit>> {
 /// Starts a lease's job in a containment of the test's choice.
 #[cfg(test)]
 pub(crate) async fn start_contained_in_a_test(
-    lease: &Lease,
+    lease: &LeasePaths,
     job: &JobSpec,
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
@@ -390,12 +390,12 @@ pub(crate) async fn start_contained_in_a_test(
 }
 
 /// Who supervises an execution, if it was taken on.
-pub(crate) fn supervisor_record(lease: &Lease) -> io::Result<Option<SupervisorRecord>> {
+pub(crate) fn supervisor_record(lease: &LeasePaths) -> io::Result<Option<SupervisorRecord>> {
     record::read(&lease.records().join("lease.json"))
 }
 
 /// Sends a signal to the job's process group. False: it has ended, or was never started.
-pub fn signal(lease: &Lease, signal: i32) -> io::Result<bool> {
+pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
     match u8::try_from(signal) {
         Ok(number) if is_signal(signal) => poke(lease, number),
         Ok(_) | Err(_) => {
@@ -410,7 +410,7 @@ pub fn is_signal(signal: i32) -> bool {
 }
 
 /// Writes a byte to the supervisor's fifo. False: no supervisor reads it.
-fn poke(lease: &Lease, byte: u8) -> io::Result<bool> {
+fn poke(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let fifo = OpenOptions::new().write(true).custom_flags(flags).open(lease.records().join("control"));
     match fifo.and_then(|mut fifo| fifo.write_all(&[byte])) {

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{JobSpec, TerminalSize, VISIT_MARK, commands, terminal};
 use crate::config::is_reserved_variable;
-use crate::host::{Lease, MARK, Roots, ShortPaths, outcome_file, reach};
+use crate::host::{LeasePaths, MARK, Roots, ShortPaths, outcome_file, reach};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
@@ -150,19 +150,19 @@ const ROOMS: &str = "rooms.json";
 /// In the lease's folder: which namespaces its executions share.
 const NAMESPACES: &str = "namespaces";
 
-fn rooms(lease: &Lease) -> Option<Rooms> {
+fn rooms(lease: &LeasePaths) -> Option<Rooms> {
     // One that cannot be read was cut by a power failure, and nothing is left to share.
     let read = |name: &str| record::read::<Rooms>(&lease.folder().join(name)).ok().flatten();
     read(ROOMS).or_else(|| read("spec.json"))
 }
 
 /// Whether an execution of the lease was prepared before: then what is in the job's folders may be its own.
-pub(crate) fn is_prepared(lease: &Lease) -> io::Result<bool> {
+pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
     Ok(lease.folder().join(ROOMS).try_exists()? || lease.folder().join("spec.json").try_exists()?)
 }
 
 /// The containment that an execution has: that of the lease's first, or else with folders that are made now.
-pub(super) fn containment(lease: &Lease, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
+pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
     if let Some(Rooms { mut containment, .. }) = rooms(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment names these paths. A record of 23df20b does not, and its namespaces cannot be entered.
@@ -183,7 +183,12 @@ pub(super) fn containment(lease: &Lease, folders: &[PathBuf], root: Option<RootP
 }
 
 /// The spec of an execution.
-pub(super) fn of(lease: &Lease, job: &JobSpec, folders: Vec<PathBuf>, containment: Containment) -> io::Result<Spec> {
+pub(super) fn of(
+    lease: &LeasePaths,
+    job: &JobSpec,
+    folders: Vec<PathBuf>,
+    containment: Containment,
+) -> io::Result<Spec> {
     // Those that the first execution has: this one may enter its view.
     let ways = match (&containment.root, &containment.view) {
         (Some(_), _) => {
@@ -245,7 +250,7 @@ fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<St
 /// What a job finds in its environment: what every user of a machine has, then what the operator gives, then what the caller
 /// gives, then what is true in any case.
 fn environment(
-    lease: &Lease,
+    lease: &LeasePaths,
     job: &JobSpec,
     folders: &[PathBuf],
     ways: &ShortPaths,
@@ -302,7 +307,7 @@ fn text(path: &Path) -> io::Result<String> {
 }
 
 /// Makes the job's folders, and says how it is contained in them. To be repeated as long as no job has begun.
-pub(super) fn make_rooms(lease: &Lease, folders: &[PathBuf]) -> io::Result<Containment> {
+pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
@@ -349,7 +354,7 @@ pub(super) fn make_rooms(lease: &Lease, folders: &[PathBuf]) -> io::Result<Conta
 }
 
 /// The same for a job with this fresh root.
-fn make_rooms_in(lease: &Lease, root: RootPlace) -> io::Result<Containment> {
+fn make_rooms_in(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment> {
     for room in [lease.work(), lease.home()] {
         fs::create_dir_all(&room)?;
         sandbox::hand_over(&room, Some(root.spec.ids))?;
@@ -391,13 +396,13 @@ fn further(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
 }
 
 /// The further folders that a lease's job was given; none if nothing was started, or if its record cannot be read.
-pub(crate) fn folders(lease: &Lease) -> Vec<PathBuf> {
+pub(crate) fn folders(lease: &LeasePaths) -> Vec<PathBuf> {
     rooms(lease).map(|rooms| rooms.folders).unwrap_or_default()
 }
 
 /// A lease on record whose job has these folders; nothing is started.
 #[cfg(test)]
-pub(crate) fn lease_with_folders_in_a_test(lease: &Lease, folders: &[&str]) {
+pub(crate) fn lease_with_folders_in_a_test(lease: &LeasePaths, folders: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();
     let folders = folders.iter().map(PathBuf::from).collect();
     let spec = of(lease, &JobSpec::default(), folders, Containment::default()).unwrap();

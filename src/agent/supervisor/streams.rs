@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use super::follower::Follower;
 use super::spool::Chunk;
 use super::{finished, limits, poke, spool, supervisor_record};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
@@ -36,13 +36,13 @@ pub(super) const CLOSE_ERR: u8 = 0xf2;
 /// Reads an output stream in order. The job waits for it rather than dropping what it has not read.
 #[derive(Debug)]
 pub struct Reader {
-    lease: Lease,
+    lease: LeasePaths,
     follower: Follower,
 }
 
 impl Reader {
     /// Reads from `offset` on, or from the next byte that was kept.
-    pub fn new(lease: &Lease, stream: Stream, offset: u64) -> Self {
+    pub fn new(lease: &LeasePaths, stream: Stream, offset: u64) -> Self {
         Self { lease: lease.clone(), follower: Follower::new(stream.path(lease), offset) }
     }
 
@@ -64,7 +64,7 @@ impl Reader {
 }
 
 /// Closes an output stream that has no reader any more: a process that writes to it gets SIGPIPE, as in a pipeline.
-pub fn close_output(lease: &Lease, stream: Stream) -> io::Result<()> {
+pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
     let byte = match stream {
         Stream::Stdout => CLOSE_OUT,
         Stream::Stderr => CLOSE_ERR,
@@ -77,7 +77,7 @@ pub fn close_output(lease: &Lease, stream: Stream) -> io::Result<()> {
 
 /// Appends to the job's input; bytes before what was accepted are dropped. Returns how many were accepted in all, which
 /// is less than `offset` and the data together while the job is too far behind, or when bytes are missing before `offset`.
-pub fn write_input(lease: &Lease, offset: u64, data: &[u8], end: bool) -> io::Result<u64> {
+pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> io::Result<u64> {
     let stream = lease.records().join(INPUT);
     // One writer at a time: a repeated call must see what the one before it appended.
     let lock = record::private(&lease.records().join("in.lock"))?;
@@ -112,12 +112,12 @@ pub fn write_input(lease: &Lease, offset: u64, data: &[u8], end: bool) -> io::Re
 }
 
 /// Whether the job's input was closed: it gets no more.
-pub fn input_has_ended(lease: &Lease) -> io::Result<bool> {
+pub fn input_has_ended(lease: &LeasePaths) -> io::Result<bool> {
     lease.records().join(END).try_exists()
 }
 
 /// Whether the job has read any of its input, where its supervisor says so.
-pub fn has_read_input(lease: &Lease) -> io::Result<Option<bool>> {
+pub fn has_read_input(lease: &LeasePaths) -> io::Result<Option<bool>> {
     if lease.records().join(READ).try_exists()? {
         return Ok(Some(true));
     }
@@ -126,17 +126,17 @@ pub fn has_read_input(lease: &Lease) -> io::Result<Option<bool>> {
 
 /// Up to `max` bytes of a stream from `offset` on, or from the next byte that was kept.
 #[cfg(test)]
-pub(crate) fn read_output(lease: &Lease, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+pub(crate) fn read_output(lease: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
     spool::read(&stream.path(lease), offset, max)
 }
 
 /// All bytes of a stream so far, kept or not.
-pub fn output_len(lease: &Lease, stream: Stream) -> io::Result<u64> {
+pub fn output_len(lease: &LeasePaths, stream: Stream) -> io::Result<u64> {
     spool::end(&stream.path(lease))
 }
 
 impl Stream {
-    pub(super) fn path(self, lease: &Lease) -> PathBuf {
+    pub(super) fn path(self, lease: &LeasePaths) -> PathBuf {
         lease.records().join(self.name())
     }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::Spec;
 use super::{poke, signal};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::JobPipes;
@@ -97,13 +97,13 @@ pub(super) fn adjust(terminal: impl AsFd, folder: &Path) -> io::Result<()> {
 }
 
 /// Asks for another size of an execution's terminal; one that has ended needs none.
-pub fn resize_terminal(lease: &Lease, size: TerminalSize) -> io::Result<()> {
+pub fn resize_terminal(lease: &LeasePaths, size: TerminalSize) -> io::Result<()> {
     record::write_unsynced(&lease.records().join(SIZE), &size)?;
     poke(lease, RESIZE).map(drop)
 }
 
 /// Tells an execution's command that its terminal is gone, if it has one: a shell there ignores SIGTERM.
-pub(crate) fn hang_up(lease: &Lease) {
+pub(crate) fn hang_up(lease: &LeasePaths) {
     let spec = record::read::<Spec>(&lease.records().join("spec.json")).ok().flatten();
     if spec.is_some_and(|spec| spec.terminal.is_some()) {
         // One that cannot be told has the grace that others have.

@@ -5,7 +5,7 @@ use crate::host::trial::{Bench, NEVER, ended, ignored_in, pid_in, sleeper_in, un
 use crate::processes::stop_lease;
 use crate::worker::start_job;
 
-fn output(lease: &Lease, stream: Stream) -> String {
+fn output(lease: &LeasePaths, stream: Stream) -> String {
     let mut text = Vec::new();
     while let Some(chunk) = read_output(lease, stream, text.len() as u64, 5).unwrap() {
         assert_eq!(chunk.offset, text.len() as u64, "nothing was dropped");
@@ -132,7 +132,7 @@ async fn input_is_pushed_back_while_the_job_is_behind() {
 }
 
 /// Gives a job all of it as fast as it takes that.
-async fn give(lease: &Lease, data: &[u8]) {
+async fn give(lease: &LeasePaths, data: &[u8]) {
     let mut accepted = 0;
     until("all input accepted", || {
         let rest = &data[accepted..];

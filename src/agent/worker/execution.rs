@@ -37,7 +37,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
-use crate::host::{Host, Lease};
+use crate::host::{Host, LeasePaths};
 use crate::supervisor::{
     ExecutionState, Exit, HelperWork, JobSpec, StartError, StartOutcome, Stream, TerminalSize, executions,
 };
@@ -105,14 +105,14 @@ pub struct Executions {
 
 /// A command that the caller may reach.
 struct Reached {
-    execution: Lease,
+    execution: LeasePaths,
     /// None for the lease's holder.
     visit: Option<Arc<Visit>>,
 }
 
 /// Whether the job begun under the facts' epoch is gone: its boot or its folder is, or its supervisor without a record.
 /// A job that was never begun, runs, or ended with a recorded status, is not. Commands with ids are gone with their boot.
-pub fn job_lost(facts: &Facts, lease: &Lease, boot_id: &str) -> io::Result<bool> {
+pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<bool> {
     let begun = facts.executions.as_ref().filter(|begun| begun.epoch == lease.epoch());
     if begun.is_some_and(|begun| begun.boot_id != boot_id) {
         return Ok(true);
@@ -134,7 +134,7 @@ impl Executions {
     }
 
     /// The lease, where the execution with this id is meant.
-    fn lease(&self, worker: &str, epoch: u64, id: Option<&str>) -> Result<Lease, Status> {
+    fn lease(&self, worker: &str, epoch: u64, id: Option<&str>) -> Result<LeasePaths, Status> {
         let roots = self.host.roots(worker).map_err(|error| failed(&error))?;
         Ok(roots.lease(epoch).execution(id))
     }
@@ -173,7 +173,7 @@ impl Executions {
     }
 
     /// The same, which must have been started.
-    async fn running(&self, subject: Subject<'_>) -> Result<Lease, Status> {
+    async fn running(&self, subject: Subject<'_>) -> Result<LeasePaths, Status> {
         let (.., Reached { execution, .. }) = self.open(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
@@ -193,7 +193,7 @@ impl Executions {
     }
 
     /// Asks the worker's state machine for a command that is to be started; the caller has the worker's gate.
-    async fn admit(&self, handle: &WorkerHandle, lease: &Lease, digest: &str) -> Result<JobVerdict, Status> {
+    async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
         let (epoch, boot_id) = (lease.epoch(), self.boot_id.clone());
         let facts = handle.status().borrow().facts.clone();
         if lease.execution_id().is_none() {
@@ -472,7 +472,7 @@ fn terminal_size(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     TerminalSize { rows: fit(size.rows), columns: fit(size.columns) }
 }
 
-async fn execution_state(lease: &Lease) -> Result<ExecutionState, Status> {
+async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
     let lease = lease.clone();
     blocking(move || supervisor::execution_state(&lease)).await
 }

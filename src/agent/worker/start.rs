@@ -10,14 +10,14 @@
 //! Never here: whether the worker may have a job.
 
 use crate::folders::{caches, links};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
 use crate::{folders, roots, supervisor};
 
 /// Starts an execution of a lease. Returns once its supervisor has taken it on; to be repeated after any failure or crash.
-pub(crate) async fn start_job(lease: &Lease, job: &JobSpec) -> Result<StartOutcome, StartError> {
+pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<StartOutcome, StartError> {
     if let Some(settled) = supervisor::settled(lease)? {
         return settled;
     }
@@ -37,7 +37,7 @@ pub(crate) async fn start_job(lease: &Lease, job: &JobSpec) -> Result<StartOutco
     supervisor::start(lease, job, folders, root).await
 }
 
-fn bring_caches(lease: &Lease, job: &JobSpec, first: bool) -> std::io::Result<()> {
+fn bring_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
     if first && !job.cache.is_empty() && caches::are_possible(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());

@@ -4,8 +4,8 @@
 //! workers or waiters. A freed worker asks only the heads of the queues that its class fits. Shared pools have another order of
 //! waiters: see `turns.rs`.
 //!
-//! In its turn an acquire of several workers keeps those that fit, until there are enough. Others get them once it waits no
-//! more, or once fewer than it wants are free, in use or being cleaned.
+//! An acquire of several workers reserves matching ones while it is first in the queue. They are released when it ends, or when
+//! the pool cannot fill it: fewer than it wants are free, in use or being cleaned.
 //!
 //! Invariants
 //! * At most [`GRANTS_PER_ENTRY_MAX`](crate::limits::GRANTS_PER_ENTRY_MAX) workers are granted to waiters per entry; the rest

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::host::trial::{ended, lives, pid_in, skip, sleeper_in, until};
-use crate::host::{Lease, MARK};
+use crate::host::{LeasePaths, MARK};
 use crate::os::process;
 use crate::supervisor;
 
@@ -119,7 +119,7 @@ async fn left_by(supervisor: process::Id, orphan: process::Pid) {
 }
 
 /// Kills a job and its supervisor. What the job has daemonized is an orphan then.
-async fn orphan(lease: &Lease, daemon: process::Pid) {
+async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
     // The job may be quicker than its supervisor's record of it.
     until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
     let taken = supervisor::supervisor_record(lease).unwrap().unwrap();

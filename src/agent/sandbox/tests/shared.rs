@@ -5,14 +5,14 @@ use std::fs;
 use rustix::process::Signal;
 
 use super::{contained, marked, output};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::host::trial::{ended, until};
 use crate::os::process;
 use crate::supervisor;
 use crate::supervisor::{ExecutionState, JobSpec};
 
 /// Starts a further execution under a lease.
-async fn start(lease: &Lease, id: &str, script: &str) -> Lease {
+async fn start(lease: &LeasePaths, id: &str, script: &str) -> LeasePaths {
     let execution = lease.execution(Some(id));
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     crate::worker::start_job(&execution, &JobSpec { command, ..JobSpec::default() }).await.unwrap();
@@ -37,7 +37,7 @@ async fn a_command_in_namespaces_of_another_ends_with_its_own_supervisor() {
 }
 
 /// The number of processes of the lease with this name.
-fn running(lease: &Lease, name: &[u8]) -> usize {
+fn running(lease: &LeasePaths, name: &[u8]) -> usize {
     marked(lease).iter().filter(|process| process.name == name).count()
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::{Executions, execution_state};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::record;
 use crate::supervisor::commands::{DETACHED, RESULTS};
 use crate::supervisor::{Changes, ExecutionState, Exit, supervisor_record};
@@ -46,7 +46,7 @@ pub(super) struct Order {
 
 impl Executions {
     /// Takes a lease over, unless that has been done. The caller has the worker's gate.
-    pub(super) fn take_over(&self, lease: &Lease, order: Order) -> io::Result<()> {
+    pub(super) fn take_over(&self, lease: &LeasePaths, order: Order) -> io::Result<()> {
         let file = lease.folder().join(DETACHED);
         if !file.try_exists()? {
             // After a power cut the job is lost, and its lease ends by itself.
@@ -57,20 +57,20 @@ impl Executions {
     }
 
     /// Goes on with a lease that an earlier agent process has taken over, if one has.
-    pub(super) fn take_up(&self, lease: &Lease) {
+    pub(super) fn take_up(&self, lease: &LeasePaths) {
         if let Ok(Some(order)) = record::read(&lease.folder().join(DETACHED)) {
             self.hold(lease.clone(), order);
         }
     }
 
-    fn hold(&self, lease: Lease, order: Order) {
+    fn hold(&self, lease: LeasePaths, order: Order) {
         let service = self.clone();
         self.workers.context().tasks.spawn(async move {
             service.stop.run_until_cancelled(service.see_through(&lease, order)).await;
         });
     }
 
-    async fn see_through(&self, lease: &Lease, Order { job, secret, results }: Order) {
+    async fn see_through(&self, lease: &LeasePaths, Order { job, secret, results }: Order) {
         let (worker, epoch) = (lease.roots().worker().to_owned(), lease.epoch());
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
@@ -109,7 +109,7 @@ impl Executions {
     }
 
     /// Has the job's user copy the results into output of its own.
-    async fn keep_results(&self, lease: &Lease, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
+    async fn keep_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
         let request = ExecuteRequest {
             execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS.to_owned() }),
             command: vec![RESULTS.to_owned()],
@@ -134,7 +134,7 @@ impl Executions {
 }
 
 /// Waits until a command runs or has failed to: its caller is about to go, and is to learn of a program that is not there.
-pub(super) async fn until_spawned(execution: &Lease) {
+pub(super) async fn until_spawned(execution: &LeasePaths) {
     let began = Instant::now();
     while began.elapsed() < limits::SPAWN
         && supervisor_record(execution).is_ok_and(|record| record.is_some_and(|record| record.main.is_none()))
@@ -145,7 +145,7 @@ pub(super) async fn until_spawned(execution: &Lease) {
 }
 
 /// How a command has ended; none if that will never be known.
-async fn end_of(execution: &Lease) -> Option<Exit> {
+async fn end_of(execution: &LeasePaths) -> Option<Exit> {
     let (changes, began) = (Changes::of(execution), Instant::now());
     loop {
         match execution_state(execution).await {

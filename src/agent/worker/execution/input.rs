@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use remuda_wire::agent::v1::{WriteInputRequest, WriteInputResponse};
 
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
@@ -30,7 +30,7 @@ pub(super) struct OfferedInput {
 }
 
 /// Takes what there is room for; none if no such command was started.
-pub(super) fn offer(lease: &Lease, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
+pub(super) fn offer(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
     let until = request.offset.saturating_add(request.data.len() as u64);
     let (accepted, waits) = match supervisor::execution_state(lease)? {
         ExecutionState::None => return Ok(None),

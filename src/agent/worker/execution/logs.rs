@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refused;
 use super::{Executions, blocking, check, grant, prove, status_of, visits};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
 use crate::transfer;
@@ -30,7 +30,7 @@ const WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
     /// What is known of the job, and whether its lease has ended. The caller is its holder, unless the cluster has vouched for it.
-    async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(Lease, Option<JobRecord>, bool), Status> {
+    async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
         // Before the commands are read: none is started after this.
@@ -95,7 +95,7 @@ impl OutputService for Executions {
 }
 
 /// `is_last`: whoever has all of this has what the job was run for.
-fn read(execution: &Lease, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
+fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
     // Asked before the output is read: what had ended by now has written all.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::{blocking, execution_state, lost, status_of};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 
 mod limits {
@@ -23,7 +23,7 @@ mod limits {
 /// Sends output from these offsets on until the job has ended and all of it is sent; then how it ended, or none when
 /// what it left was removed meanwhile.
 pub(super) async fn send_output(
-    lease: &Lease,
+    lease: &LeasePaths,
     stdout: u64,
     stderr: u64,
     parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>,

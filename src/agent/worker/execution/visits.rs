@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 
 use super::refusal::refused;
 use super::{Executions, blocking, grant};
-use crate::host::Lease;
+use crate::host::LeasePaths;
 use crate::os::process;
 use crate::supervisor::commands::VISITOR;
 use crate::supervisor::{VISIT_MARK, executions, supervisor_record};
@@ -75,12 +75,12 @@ impl Visit {
     }
 
     /// What its processes are known by.
-    pub(super) fn mark(&self, lease: &Lease) -> String {
+    pub(super) fn mark(&self, lease: &LeasePaths) -> String {
         mark(lease, &self.prefix)
     }
 }
 
-fn mark(lease: &Lease, prefix: &str) -> String {
+fn mark(lease: &LeasePaths, prefix: &str) -> String {
     format!("{}/{prefix}", lease.mark())
 }
 
@@ -168,7 +168,7 @@ impl Executions {
     }
 }
 
-fn kill(lease: &Lease, prefix: &str) -> io::Result<()> {
+fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     let mut commands = executions::all(lease);
     commands.retain(|command| command.execution_id().is_some_and(|id| id.starts_with(prefix)));
     if commands.is_empty() {

@@ -1,5 +1,5 @@
-//! The last word of an agent that leaves for good: that it knows of its workers' retirement. Otherwise the cluster would keep
-//! their records for longer.
+//! The final heartbeat of an agent that leaves for good. It confirms that the workers are retired, so that the cluster can delete
+//! their records sooner.
 //!
 //! Never here: sending heartbeats, which say it.
 

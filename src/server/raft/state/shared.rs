@@ -49,8 +49,8 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// Changes of rows kept from the database under load, at least and at most: some megabytes, and some tens of them. If busy
-    /// replicas keep few, they write rows that soon change again or go, and all do so at the same moment.
+    /// How many changed rows are buffered under load before they are written: a few MB at least, tens of MB at most. If busy
+    /// replicas buffer few, they write rows that soon change again or go, and all do so at the same moment.
     pub(super) const CHANGES: RangeInclusive<usize> = 16_384..=100_000;
     /// Within these bounds, as many are kept as can be taken in this time: apply and reads wait meanwhile. Rows of a million workers
     /// take longer than those of a few thousand, most of which are in the processor's cache.
