@@ -16,7 +16,7 @@ mod imports;
 use imports::Imports;
 
 /// Which of our crates each of our crates may depend on.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: [(&str, &[&str]); 14] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
@@ -37,10 +37,11 @@ const ARROWS: [(&str, &[&str]); 13] = [
             "remuda-wire",
         ],
     ),
-    ("remuda-tests", &["remuda-agent", "remuda-client", "remuda-registry", "remuda-wire"]),
-    ("remuda-bench", &["remuda-measure"]),
-    ("remuda-demo", &["remuda-client", "remuda-wire"]),
-    ("remuda-jepsen", &["remuda-client", "remuda-tests", "remuda-wire"]),
+    ("remuda-testbed", &[]),
+    ("remuda-tests", &["remuda-agent", "remuda-client", "remuda-registry", "remuda-testbed", "remuda-wire"]),
+    ("remuda-bench", &["remuda-measure", "remuda-testbed"]),
+    ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
+    ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
 /// The folders and single files of the agent: each may import only from those before it.
 const AGENT_LAYERS: [&str; 16] = [

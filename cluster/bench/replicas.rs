@@ -11,9 +11,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::Ports;
 use serde_json::Value;
 
-use crate::process::{Process, free_port, succeed, until, watched};
+use crate::process::{Process, succeed, until, watched};
 
 /// For three replicas to find each other and elect, or to be led again. With a million workers each has a gigabyte to load.
 const UP: Duration = Duration::from_secs(60);
@@ -29,7 +30,7 @@ pub(crate) struct Replicas {
     running: Vec<Option<Process>>,
     /// Where clients reach them, as `--endpoints` has it.
     endpoints: String,
-    admins: Vec<String>,
+    ports: Ports,
     /// What callers need beside that: a CA and an access token, or nothing.
     access: Vec<String>,
 }
@@ -39,31 +40,19 @@ impl Replicas {
     pub(crate) fn start(program: &Path, folder: &Path, secure: bool) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
         let protection = if secure { certificates(program, folder)? } else { String::new() };
-        let ports: Result<Vec<[u16; 3]>> = (0..3).map(|_| Ok([free_port()?, free_port()?, free_port()?])).collect();
-        let ports = ports?;
-        let member =
-            |(i, [client, peer, _]): (usize, &[u16; 3])| format!("\"{}=127.0.0.1:{peer},127.0.0.1:{client}\"", i + 1);
-        let members: Vec<String> = ports.iter().enumerate().map(member).collect();
-        for (i, [client, peer, admin]) in ports.iter().enumerate() {
-            let text = format!(
-                "replica_id = {}\ndata_dir = {:?}\ncluster = [{}]\n[listen]\nclient = \"127.0.0.1:{client}\"\n\
-                 peer = \"127.0.0.1:{peer}\"\nadmin = \"127.0.0.1:{admin}\"\n{protection}",
-                i + 1,
-                data(folder, i),
-                members.join(", "),
-            );
-            std::fs::write(settings(folder, i), &text)?;
+        let ports = Ports::take()?;
+        for (replica, id) in (1..=3).enumerate() {
+            std::fs::write(settings(folder, replica), ports.settings(id, 3, &data(folder, replica)) + &protection)?;
         }
-        let endpoints: Vec<String> = ports.iter().map(|[client, ..]| format!("127.0.0.1:{client}")).collect();
         let mut made = Self {
             program: program.to_owned(),
             folder: folder.to_owned(),
-            running: ports.iter().map(|_| None).collect(),
-            endpoints: endpoints.join(","),
-            admins: ports.iter().map(|[.., admin]| format!("127.0.0.1:{admin}")).collect(),
+            running: vec![None, None, None],
+            endpoints: [1, 2, 3].map(|id| ports.client(id)).join(","),
+            ports,
             access: Vec::new(),
         };
-        (0..ports.len()).try_for_each(|replica| made.begin(replica, &[]))?;
+        (0..3).try_for_each(|replica| made.begin(replica, &[]))?;
         if secure {
             made.access = made.first_account()?;
         }
@@ -171,7 +160,7 @@ impl Replicas {
 
     /// A value among one's figures.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
-        let mut stream = TcpStream::connect(&self.admins[replica])?;
+        let mut stream = TcpStream::connect(self.ports.admin(u16::try_from(replica)? + 1))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: replica\r\nConnection: close\r\n\r\n")?;
         let mut text = String::new();

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, Result};
 use procfs::process::FDTarget;
+use remuda_testbed::Ports;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +28,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::cluster::REPLICAS;
-use crate::ports::Ports;
 
 /// Bytes that are taken at once, so also what a cut flow takes before it pushes back.
 const CHUNK: usize = 16 << 10;

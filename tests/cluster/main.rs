@@ -45,7 +45,6 @@ mod metrics;
 mod operators;
 mod outside;
 mod permit;
-mod ports;
 mod process;
 mod program;
 mod puppet;

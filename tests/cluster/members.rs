@@ -44,17 +44,9 @@ fn founders(cluster: &Cluster, places: [u16; 3]) -> String {
 fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
     let place = cluster.replicas.len();
     let id = u16::try_from(place)? + 1;
-    let founders = founders(cluster, [1, 2, 3]);
-    let founders: Vec<&str> = founders["cluster=".len()..].split(' ').collect();
-    let lines = if lines.is_empty() { format!("cluster = {founders:?}") } else { lines.to_owned() };
-    let (client, listen, admin) = (cluster.ports.client(id), cluster.ports.peer(id), cluster.ports.admin(id));
-    let folder = data_dir(cluster, place);
-    let text = format!(
-        "data_dir = {folder:?}\n{lines}\n[listen]\nclient = {client:?}\npeer = {listen:?}\nadmin = {admin:?}\n"
-    );
-    let file = cluster.folder().join(format!("replica-{id}.toml"));
-    fs::write(&file, text)?;
-    let mut process = Process::new(format!("replica-{id}"), cluster.folder(), "server", &file);
+    let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
+    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, place), &founders, cluster.ports.listen(id));
+    let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &format!("{lines}\n{text}"))?;
     process.start("")?;
     cluster.replicas.push(process);
     Ok(place)

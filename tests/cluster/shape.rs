@@ -2,14 +2,13 @@
 //!
 //! Never here: starting anything.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::Result;
+use remuda_testbed::{Ports, settings};
 use remuda_wire::v1;
 
 use crate::cluster::REPLICAS;
-use crate::ports::Ports;
 use crate::process::Process;
 
 /// What a test's cluster is made of.
@@ -51,33 +50,17 @@ impl Default for Shape {
 /// A replica that is not started yet, with its configuration written.
 pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, linked: bool) -> Result<Process> {
     let peer = |id| if linked { ports.proxy(id) } else { ports.peer(id) };
-    let members: Vec<String> = (1..=REPLICAS).map(|i| format!("\"{i}={},{}\"", peer(i), ports.client(i))).collect();
-    let text = format!(
-        "replica_id = {id}\ndata_dir = {:?}\ncluster = [{}]\n[listen]\nclient = {:?}\npeer = {:?}\nadmin = {:?}\n",
-        folder.join(format!("replica-{id}")),
-        members.join(", "),
-        ports.client(id),
-        ports.peer(id),
-        ports.admin(id),
-    );
-    let file = folder.join(format!("replica-{id}.toml"));
-    std::fs::write(&file, text)?;
-    Ok(Process::new(format!("replica-{id}"), folder, "server", &file))
+    let founders: Vec<String> = (1..=REPLICAS).map(|id| settings::founder(id, &peer(id), &ports.client(id))).collect();
+    let name = format!("replica-{id}");
+    let text = settings::replica(Some(id.into()), &folder.join(&name), &founders, ports.listen(id));
+    Process::new("server", &name, folder, &text)
 }
 
 /// An agent that is not started yet, with its configuration written.
 pub(crate) fn agent(folder: &Path, ports: &Ports, id: u16, workers: std::ops::RangeInclusive<u16>) -> Result<Process> {
-    let endpoints: Vec<String> = (1..=REPLICAS).map(|i| format!("{:?}", ports.client(i))).collect();
-    let mut text = format!(
-        "endpoints = [{}]\nstate_dir = {:?}\nlisten = {:?}\n",
-        endpoints.join(", "),
-        folder.join(format!("agent-{id}")),
-        ports.executions(id),
-    );
-    for worker in workers {
-        let _ = write!(text, "[[workers]]\npool = \"default\"\nname = \"w-{worker}\"\n");
-    }
-    let file = folder.join(format!("agent-{id}.toml"));
-    std::fs::write(&file, text)?;
-    Ok(Process::new(format!("agent-{id}"), folder, "agent", &file))
+    let endpoints: Vec<String> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
+    let name = format!("agent-{id}");
+    let mut text = settings::agent(&endpoints, &folder.join(&name), &ports.executions(id));
+    text.extend(workers.map(|number| settings::worker("default", number)));
+    Process::new("agent", &name, folder, &text)
 }

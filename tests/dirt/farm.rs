@@ -9,19 +9,20 @@
 //! Never here: what a kind does.
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use remuda_client::Client;
 use remuda_tests::wall::{self, WallClock};
+use remuda_testbed::{Process, settings};
 use remuda_wire::v1;
 use rustix::process::Signal;
 
 use crate::isolation::{self, ROOM};
 use crate::kind::Home;
 use crate::observer::Places;
-use crate::process::Process;
 use crate::trial::Contained;
 
 pub(crate) mod limits {
@@ -101,7 +102,7 @@ impl Farm {
         isolation::tool(&format!("chmod 1777 {}", said().display()))?;
         let mut replicas = (1..=REPLICAS).map(replica).collect::<Result<Vec<_>>>()?;
         for replica in &mut replicas {
-            replica.start()?;
+            start(replica, None)?;
         }
         let client = Client::new((1..=REPLICAS).map(|id| address(id, CLIENT)))?;
         let mut farm = Self { client, replicas, agents: Vec::new(), made: 0, contained: Vec::new(), clocked };
@@ -199,7 +200,6 @@ impl Farm {
         if user.is_some() {
             isolation::tool(&format!("chown -R {USER}:{USER} {f}/state {f}/scratch", f = folder.display()))?;
         }
-        let file = Path::new(ROOM).join(format!("{name}.toml"));
         let mut text = format!(
             "endpoints = {:?}\nstate_dir = \"{}\"\n[[workers]]\npool = \"{}\"\nname = \"{name}\"\n\
              labels = {{ made = \"{name}\" }}\n",
@@ -210,12 +210,11 @@ impl Farm {
         if of.is_bare() {
             text.insert_str(0, "cgroup = \"off\"\ncontainment = \"off\"\n");
         }
-        std::fs::write(&file, text)?;
-        let mut agent = Process::new(&name, &["agent", "--config", &file.display().to_string()], user);
+        let mut agent = Process::new(&isolation::program(), "agent", &name, Path::new(ROOM), &text)?;
         if self.clocked.contains(&of) {
             agent.set(clock_of(of)?);
         }
-        agent.start()?;
+        start(&mut agent, user)?;
         self.agents.retain(|(home, _)| *home != of);
         self.agents.push((of, agent));
         self.available(of).await.map(drop)
@@ -334,18 +333,26 @@ fn address(replica: u16, port: u16) -> String {
 
 /// A replica that is not started yet, with its configuration written.
 fn replica(id: u16) -> Result<Process> {
-    let members = (1..=REPLICAS).map(|id| format!("{id}={},{}", address(id, PEER), address(id, CLIENT)));
-    let text = format!(
-        "replica_id = {id}\ndata_dir = \"{ROOM}/replica-{id}\"\ncluster = {:?}\n\
-         [listen]\nclient = {:?}\npeer = {:?}\nadmin = {:?}\n[storage]\ndisk_reserve_bytes = 0\n",
-        members.collect::<Vec<_>>(),
-        address(id, CLIENT),
-        address(id, PEER),
-        address(id, ADMIN),
-    );
-    let file = Path::new(ROOM).join(format!("replica-{id}.toml"));
-    std::fs::write(&file, text)?;
-    Ok(Process::new(&format!("replica-{id}"), &["server", "--config", &file.display().to_string()], None))
+    let founder = |id| settings::founder(id, &address(id, PEER), &address(id, CLIENT));
+    let (founders, name): (Vec<_>, _) = ((1..=REPLICAS).map(founder).collect(), format!("replica-{id}"));
+    let listen = [CLIENT, PEER, ADMIN].map(|port| address(id, port));
+    let text = settings::replica(Some(id.into()), &Path::new(ROOM).join(&name), &founders, listen);
+    let text = text + "[storage]\ndisk_reserve_bytes = 0\n";
+    Process::new(&isolation::program(), "server", &name, Path::new(ROOM), &text)
+}
+
+/// Starts a process as this user, or as ours.
+fn start(process: &mut Process, user: Option<u32>) -> Result<u32> {
+    process.start_with(|command| {
+        // A job inherits what its agent has; what this process has is none of theirs.
+        for name in ["REMUDA_FAILPOINTS", "REMUDA_FAILPOINT_MARKS", "REMUDA_FAILPOINT_GATE"] {
+            command.env_remove(name);
+        }
+        if let Some(user) = user {
+            command.uid(user).gid(user);
+        }
+        command.current_dir("/")
+    })
 }
 
 fn pool(of: Home) -> String {

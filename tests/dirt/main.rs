@@ -23,7 +23,6 @@ mod farm;
 mod isolation;
 mod kind;
 mod observer;
-mod process;
 #[path = "../cluster/program.rs"]
 mod program;
 mod trial;

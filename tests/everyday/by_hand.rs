@@ -8,11 +8,11 @@ use std::ops::{Deref, DerefMut};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::Ports;
 use rustix::process::Signal;
 
 use crate::machine::{Machine, end, signal, until};
 use crate::permit::Permit;
-use crate::ports::Ports;
 
 /// A process that does not outlive its test.
 #[derive(Debug)]
@@ -69,17 +69,7 @@ impl Cluster {
 
     /// A replica's settings.
     pub(crate) fn settings(&self, id: u16) -> String {
-        let ports = &self.ports;
-        let members: Vec<_> =
-            (1..=self.replicas).map(|id| format!("{id}={},{}", ports.peer(id), ports.client(id))).collect();
-        format!(
-            "replica_id = {id}\ndata_dir = {:?}\ncluster = {members:?}\n\
-             [listen]\nclient = {:?}\npeer = {:?}\nadmin = {:?}\n",
-            self.machine.path(&format!("d{id}")),
-            ports.client(id),
-            ports.peer(id),
-            ports.admin(id),
-        )
+        self.ports.settings(id, self.replicas, &self.machine.path(&format!("d{id}")))
     }
 
     /// Starts `remuda server` or `remuda agent` with these settings.

@@ -29,9 +29,6 @@ mod output;
 #[path = "../cluster/permit.rs"]
 mod permit;
 mod pipes;
-#[path = "../cluster/ports.rs"]
-#[allow(dead_code, reason = "nothing stands between these replicas")]
-mod ports;
 #[path = "../cluster/program.rs"]
 mod program;
 mod projects;

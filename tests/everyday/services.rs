@@ -5,12 +5,13 @@ use std::fs::File;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::Ports;
+use remuda_testbed::settings::{agent, worker};
 use rustix::process::Signal;
 
 use crate::by_hand::Running;
 use crate::machine::{Machine, end, signal, until};
 use crate::permit::Permit;
-use crate::ports::Ports;
 
 /// Starts what the unit of a role does, with these settings, and sends it signals for other daemons from the first moment on until
 /// `is_up`.
@@ -46,18 +47,10 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
 #[test]
 fn a_reload_right_after_a_restart_does_no_harm() -> Result<()> {
     let (_permit, machine, ports) = (Permit::take(), Machine::bare()?, Ports::take()?);
-    let (client, peer, admin) = (ports.client(1), ports.peer(1), ports.admin(1));
-    let settings = format!(
-        "replica_id = 1\ndata_dir = {:?}\ncluster = [\"1={peer},{client}\"]\n\
-         [listen]\nclient = {client:?}\npeer = {peer:?}\nadmin = {admin:?}\n",
-        machine.path("replica")
-    );
+    let (client, settings) = (ports.client(1), ports.settings(1, 1, &machine.path("replica")));
     let status = format!("remuda --endpoints {client} cluster status --check");
     let replica = start(&machine, "server", &settings, || Ok(machine.types(&status)?.status.success()))?;
-    let settings = format!(
-        "endpoints = [{client:?}]\nstate_dir = {:?}\nlisten = \"127.0.0.1:0\"\n[[workers]]\npool = \"ci\"\nname = \"w-1\"\n",
-        machine.path("agent")
-    );
+    let settings = agent(&[client], &machine.path("agent"), "127.0.0.1:0") + &worker("ci", 1);
     let log = machine.path("agent.log");
     let agent = start(&machine, "agent", &settings, || Ok(std::fs::read_to_string(&log)?.contains("agent started")))?;
     for mut service in [agent, replica] {

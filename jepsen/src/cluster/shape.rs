@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use remuda_client::{Client, ClientBuilder};
+use remuda_testbed::settings;
 use remuda_wire::v1;
 
 use super::{AGENT_NODES, CLIENT_PORT, MOVED, PEER_PORT, POOL, Process, Security, admin, node};
@@ -222,12 +223,13 @@ impl Shape {
         };
         let founder = |id: u64| {
             let (peer, client) = ports(id);
-            format!("\"{id}={}:{peer},{client}\"", address(node(id)))
+            settings::founder(id, &format!("{}:{peer}", address(node(id))), &client.to_string())
         };
         let founders: Vec<String> = (1..=self.replicas).map(founder).collect();
         // A spare founds nothing: it has no id before it is added.
-        let number = if id <= self.replicas { format!("replica_id = {id}\n") } else { String::new() };
+        let number = (id <= self.replicas).then_some(id);
         let (own, (peer, client)) = (address(node(id)), ports(id));
+        let listen = [format!("{own}:{client}"), format!("{own}:{peer}"), admin(id)];
         // A snapshot every few seconds, and a log that soon has not what a dead replica lacks. A leader of release 0.1.0 gives up entries
         // also while it sends a snapshot, and so would go on sending snapshots for as long as there is load.
         let raft = match (self.full, earlier) {
@@ -237,12 +239,9 @@ impl Shape {
         };
         let security = self.security.as_ref().map(|_| Security::of_replica(id));
         format!(
-            "{number}data_dir = {data:?}\ncluster = [{}]\ninsecure = {}\n\
-             [listen]\nclient = \"{own}:{client}\"\npeer = \"{own}:{peer}\"\nadmin = {:?}\n\
-             [storage]\ndisk_reserve_bytes = 0\n[raft]\n{raft}{}",
-            founders.join(", "),
+            "insecure = {}\n{}[storage]\ndisk_reserve_bytes = 0\n[raft]\n{raft}{}",
             security.is_none(),
-            admin(id),
+            settings::replica(number, data, &founders, listen),
             security.unwrap_or_default(),
         )
     }
@@ -250,18 +249,13 @@ impl Shape {
     pub(super) fn agent_config(&self, id: u64) -> String {
         let endpoints: Vec<String> = (1..=self.replicas).flat_map(|id| self.endpoints(id)).collect();
         let security = self.security.as_ref().map(|_| Security::of_agent());
-        let mut text = format!(
-            "endpoints = {endpoints:?}\nstate_dir = {:?}\nlisten = \"{}:7500\"\ninsecure = {}\n{}",
-            agent_state(id),
-            address(AGENT_NODES + node(id)),
-            security.is_none(),
-            security.unwrap_or_default(),
-        );
+        let listen = format!("{}:7500", address(AGENT_NODES + node(id)));
+        let mut text = settings::agent(&endpoints, agent_state(id).as_ref(), &listen);
+        let _ = write!(text, "insecure = {}\n{}", security.is_none(), security.unwrap_or_default());
         for worker in 1..=self.workers {
             let number = (id - 1) * self.workers + worker;
             let zone = zone_of(&format!("{POOL}/w-{number}")).map_or("", |zone| ZONES[zone]);
-            let _ =
-                write!(text, "[[workers]]\npool = {POOL:?}\nname = \"w-{number}\"\nlabels = {{ zone = {zone:?} }}\n");
+            let _ = writeln!(text, "{}labels = {{ zone = {zone:?} }}", settings::worker(POOL, number));
         }
         text
     }

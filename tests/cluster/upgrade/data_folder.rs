@@ -12,6 +12,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
+use remuda_testbed::Ports;
 use remuda_wire::json::to_json;
 use remuda_wire::v1;
 use serde_json::Value;
@@ -20,7 +21,6 @@ use super::releases::{self, Release};
 use crate::cluster::{REPLICAS, limits, until};
 use crate::history::all_events;
 use crate::permit::Permit;
-use crate::ports::Ports;
 use crate::program;
 use crate::shape;
 use crate::terminal::Terminal;

@@ -6,12 +6,15 @@
 //! Never here: listening.
 
 use std::fs::{File, OpenOptions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use rustix::fs::{FlockOperation, flock};
+
+use crate::settings;
 
 /// The shape of a block, the same as that of `remuda dev`.
 mod limits {
@@ -31,7 +34,7 @@ mod limits {
 
 /// A locked block.
 #[derive(Debug)]
-pub(crate) struct Ports {
+pub struct Ports {
     base: u16,
     lock: PathBuf,
     _held: File,
@@ -39,10 +42,12 @@ pub(crate) struct Ports {
 
 impl Ports {
     /// A free block.
-    pub(crate) fn take() -> Result<Self> {
+    pub fn take() -> Result<Self> {
         let blocks = (limits::HIGH - limits::LOW) / limits::BLOCK;
-        for _ in 0..limits::TRIES {
-            if let Some(ports) = Self::block(limits::LOW + limits::BLOCK * rand::random_range(0..blocks))? {
+        let random = RandomState::new();
+        for attempt in 0..limits::TRIES {
+            let block = u16::try_from(random.hash_one(attempt) % u64::from(blocks))?;
+            if let Some(ports) = Self::block(limits::LOW + limits::BLOCK * block) {
                 return Ok(ports);
             }
         }
@@ -50,48 +55,61 @@ impl Ports {
     }
 
     /// The block that begins here, if it is free.
-    pub(crate) fn block(base: u16) -> Result<Option<Self>> {
+    pub fn block(base: u16) -> Option<Self> {
         let lock = std::env::temp_dir().join(format!("remuda-ports-{base}.lock"));
         // Another user's, where it cannot be opened.
-        let Ok(file) = OpenOptions::new().create(true).truncate(false).write(true).open(&lock) else { return Ok(None) };
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-            return Ok(None);
-        }
+        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&lock).ok()?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
         // Its last holder may have removed the file between our opening and locking it.
         let same = std::fs::metadata(&lock).is_ok_and(|there| file.metadata().is_ok_and(|f| f.ino() == there.ino()));
         let free = (base..base + limits::BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
         if same && free {
-            return Ok(Some(Self { base, lock, _held: file }));
+            return Some(Self { base, lock, _held: file });
         }
         if same {
             let _ = std::fs::remove_file(&lock);
         }
-        Ok(None)
+        None
     }
 
     /// Where replica `id` serves clients.
-    pub(crate) fn client(&self, id: u16) -> String {
+    pub fn client(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1))
     }
 
     /// Where replica `id` serves peers.
-    pub(crate) fn peer(&self, id: u16) -> String {
+    pub fn peer(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 1)
     }
 
     /// Where peers reach replica `id` when a proxy stands in between.
-    pub(crate) fn proxy(&self, id: u16) -> String {
+    pub fn proxy(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 3)
     }
 
     /// Where replica `id` serves operators.
-    pub(crate) fn admin(&self, id: u16) -> String {
+    pub fn admin(&self, id: u16) -> String {
         self.at(limits::REPLICA * (id - 1) + 2)
     }
 
     /// Where agent `id` serves executions.
-    pub(crate) fn executions(&self, id: u16) -> String {
+    pub fn executions(&self, id: u16) -> String {
         self.at(limits::AGENTS + id)
+    }
+
+    /// Where replica `id` listens: for clients, peers and operators.
+    pub fn listen(&self, id: u16) -> [String; 3] {
+        [self.client(id), self.peer(id), self.admin(id)]
+    }
+
+    /// The first so many replicas, as the setting `cluster` names them.
+    pub fn founders(&self, count: u16) -> Vec<String> {
+        (1..=count).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect()
+    }
+
+    /// The settings of replica `id` among so many that found a cluster.
+    pub fn settings(&self, id: u16, count: u16, data: &Path) -> String {
+        settings::replica(Some(id.into()), data, &self.founders(count), self.listen(id))
     }
 
     fn at(&self, offset: u16) -> String {
