@@ -20,7 +20,6 @@ mod faults;
 mod knossos;
 mod lives;
 mod page;
-mod plot;
 mod series;
 mod stored;
 mod tables;
@@ -41,7 +40,6 @@ use charts::{Drawing, LeaderTerm};
 use clock::Clock;
 use faults::{Fault, failovers, percentile};
 use page::Page;
-use plot::{Axis, Chart};
 use series::Series;
 use stored::StoredRun;
 #[cfg(test)]
@@ -91,27 +89,26 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
     let (faults, remarks) = faults::of(&stored, &clock);
     let series = Series::of(&stored);
     let steps = series.steps.len();
-    let axis = Axis { until: series.length * steps as u64 };
     let lives = lives::of(&stored.events, &clock, series.length, steps);
-    let drawing = Drawing { stored: &stored, faults: &faults, series: &series, axis };
+    let drawing = Drawing { stored: &stored, faults: &faults, series: &series };
     let replicas = stored.test.as_ref().map_or(1, |test| test.replicas);
-    let leaders = drawing.leaders(&reigns(&stored, &clock), replicas);
-    let (rate, workers) = (drawing.rate(), drawing.workers(&lives));
-    let (names, bands) = (drawing.faults(), drawing.bands());
-    let charts =
-        [names.clone(), rate.clone(), drawing.gaps(), drawing.latency("latency", true, true), leaders.clone(), workers];
-    let files =
-        [drawing.latency("latency-raw", true, false), drawing.latency("latency-quantiles", false, true), rate, leaders];
-    for chart in &files {
-        save(store, &format!("{}.svg", chart.name), &chart.file(axis, &names, &bands, &stored.name))?;
-    }
+    let charts = [
+        ("faults.svg", drawing.faults()?),
+        ("rate.svg", drawing.rate()?),
+        ("gaps.svg", drawing.gaps()?),
+        ("latency-raw.svg", drawing.latency(false)?),
+        ("latency-quantiles.svg", drawing.latency(true)?),
+        ("leaders.svg", drawing.leaders(&reigns(&stored, &clock), replicas)?),
+        ("workers.svg", drawing.workers(&lives)?),
+    ];
+    charts.iter().try_for_each(|(name, svg)| save(store, name, svg))?;
     export(store, &stored, &clock)?;
     let again = again(&stored);
     let head = "#!/bin/sh\n# Runs this run's schedule again, beside it.\ncd \"$(dirname \"$0\")/..\" || exit 2\n";
     save(store, REPRO, &format!("{head}{again}\n"))?;
     std::fs::set_permissions(store.file(REPRO), Permissions::from_mode(0o755))?;
     let evidence = evidence::of(&stored);
-    let files = beside_it(store, &files);
+    let files = beside_it(store, &charts);
     let page = Page {
         drawing,
         remarks: &remarks,
@@ -146,9 +143,9 @@ fn export(store: &Store, stored: &StoredRun, clock: &Clock) -> Result<()> {
 }
 
 /// The files that a reader of the page may want.
-fn beside_it(store: &Store, charts: &[Chart]) -> Vec<String> {
+fn beside_it(store: &Store, charts: &[(&str, String)]) -> Vec<String> {
     let known = FILES.iter().map(|name| (*name).to_owned());
-    let charts = charts.iter().map(|chart| format!("{}.svg", chart.name));
+    let charts = charts.iter().map(|(name, _)| (*name).to_owned());
     let logs = (1..=64).map(|replica| format!("log-{replica}.jsonl"));
     let folders = ["knossos/".to_owned(), "nodes/".to_owned()];
     known.chain(charts).chain(logs).chain(folders).filter(|name| store.file(name).exists()).collect()
@@ -176,7 +173,6 @@ fn reigns(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
     let begins = stored.terms.iter().map(|(revision, _)| clock.by(*revision));
     let ends = begins.clone().skip(1).chain([stored.until]);
     let reign = |((from, until), (_, term)): ((u64, u64), &(u64, u64))| LeaderTerm {
-        term: *term,
         from,
         until,
         leader: stored.leaders.get(term).copied(),

@@ -1,40 +1,70 @@
-//! A run's charts, all over the same time: faults, answers, latency, leaders, workers.
+//! A run's charts as SVG, all over the same time and with the faults behind them: answers, latency, leaders, workers.
 //!
-//! Never here: what SVG looks like, see `plot.rs`; figures, see `series.rs`, `faults.rs` and `lives.rs`.
+//! Never here: figures, see `series.rs`, `faults.rs` and `lives.rs`.
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::faults::{Fault, Gap, Outcome, gaps};
+use anyhow::Result;
+use plotters::coord::combinators::WithKeyPoints;
+use plotters::coord::types::RangedCoordi64;
+use plotters::prelude::*;
+
+use super::faults::{Fault, gaps};
 use super::lives::{STATES, Timeline};
-use super::plot::{Axis, Chart, Label, area, labels, level, rows_for, stretched};
 use super::series::{Series, Step};
-use super::stored::{CallEnd, StoredRun, call_end, waits};
-use super::words::{count, counted, duration, escaped, moment, state};
+use super::stored::{StoredRun, call_end, waits};
+use super::words::{count, duration, state};
 
-/// Columns of the chart of all calls; calls of one column and two pixels of height are one dot.
-const COLUMNS: u64 = 400;
 /// Workers that are drawn, at most; those that were out of use for longest.
 pub(super) const DRAWN: usize = 48;
-/// Pixels of a worker's row, and between two.
-const ROW: u32 = 13;
-const BETWEEN: u32 = 3;
 /// A time without an acknowledged change that is worth showing: a few times what a loaded machine needs.
 const GAP: u64 = 200_000_000;
+/// Pixels of a chart's width, of the labels at its left, and of one row.
+const WIDTH: u32 = 1_100;
+const LABELS: u32 = 150;
+const ROW: u32 = 16;
+/// Units of height in a row, and in a power of ten.
+const UNIT: i64 = 100;
+const FONT: (&str, u32) = ("sans-serif", 15);
+
+const BLUE: RGBColor = RGBColor(31, 111, 178);
+const ORANGE: RGBColor = RGBColor(194, 65, 12);
+const GREY: RGBColor = RGBColor(139, 147, 156);
+/// How calls end, in the order of `CallEnd`.
+const ENDS: [Key; 5] = [
+    ("ok: changed", BLUE),
+    ("ok: read", RGBColor(147, 193, 228)),
+    ("fail: the log said no", RGBColor(201, 195, 184)),
+    ("fail: it never happened", RGBColor(217, 139, 0)),
+    ("info: unknown", RGBColor(179, 38, 125)),
+];
+const QUANTILES: [Key; 2] = [("p50", RGBColor(13, 59, 102)), ("p99", ORANGE)];
+/// The colours of [`STATES`].
+const STATE_COLOURS: [RGBColor; 7] = [
+    BLUE,
+    RGBColor(233, 180, 76),
+    RGBColor(143, 208, 181),
+    RGBColor(215, 235, 226),
+    RGBColor(138, 99, 201),
+    RGBColor(179, 38, 30),
+    GREY,
+];
+
+/// An entry of a legend.
+type Key = (&'static str, RGBColor);
+/// Nanoseconds to the right, a chart's own units upwards.
+type Plot<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<WithKeyPoints<RangedCoordi64>, WithKeyPoints<RangedCoordi64>>>;
 
 /// What all charts need.
 pub(super) struct Drawing<'a> {
     pub(super) stored: &'a StoredRun,
     pub(super) faults: &'a [Fault],
     pub(super) series: &'a Series,
-    pub(super) axis: Axis,
 }
 
 /// Who led from when to when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaderTerm {
-    /// The term.
-    pub(super) term: u64,
     /// Its first entry was committed by then.
     pub(super) from: u64,
     /// The next term's.
@@ -43,272 +73,170 @@ pub(super) struct LeaderTerm {
     pub(super) leader: Option<u64>,
 }
 
-/// A height in a chart of so many pixels, from 0, at the top, to the ground.
-fn above(height: u32, share: f64) -> f64 {
-    f64::from(height) * (1.0 - share.clamp(0.0, 1.0))
+/// The vertical axis: its range, its pixels, and its labels by their heights.
+struct Scale {
+    range: std::ops::Range<i64>,
+    pixels: u32,
+    labels: BTreeMap<i64, String>,
 }
 
-/// The next number above with one digit or two that people can halve.
-fn round_up(value: f64) -> f64 {
-    let ten = 10_f64.powf(value.max(1.0).log10().floor());
-    [1.0, 1.2, 1.6, 2.0, 3.0, 4.0, 6.0, 8.0, 10.0]
-        .into_iter()
-        .map(|times| times * ten)
-        .find(|round| *round >= value)
-        .unwrap_or(value)
+impl Scale {
+    /// Rows with these names, the first at the top. Row `n` has its ground at [`ground`].
+    fn rows(names: impl IntoIterator<Item = String>) -> Self {
+        let labels: BTreeMap<_, _> = names.into_iter().enumerate().map(|(n, name)| (ground(n) + UNIT / 2, name)).collect();
+        let rows = labels.len().max(1);
+        Self { range: ground(rows - 1)..0, pixels: ROW * rows as u32, labels }
+    }
+}
+
+fn ground(row: usize) -> i64 {
+    -UNIT * (row as i64 + 1)
+}
+
+/// The height of a time on a logarithmic axis.
+fn logarithm(nanos: u64) -> i64 {
+    ((nanos.max(1) as f64).log10() * UNIT as f64) as i64
 }
 
 impl Drawing<'_> {
-    /// The times of all faults, behind whatever is drawn over them.
-    pub(super) fn bands(&self) -> String {
-        let band = |(place, fault): (usize, &Fault)| {
-            let class = if fault.outcome == Outcome::Effective { "band" } else { "band none" };
-            self.axis.band(fault.begun, fault.ended, class, &format!("{} {}", place + 1, fault.name))
-        };
-        self.faults.iter().enumerate().map(band).collect()
+    /// A chart with its title, legend, axes and the faults' bands, and with what `draw` adds.
+    fn chart(&self, title: &str, legend: &[Key], scale: Scale, draw: impl FnOnce(&mut Plot) -> Result<()>) -> Result<String> {
+        let mut svg = String::new();
+        let paper = SVGBackend::with_string(&mut svg, (WIDTH, scale.pixels + 60)).into_drawing_area();
+        paper.fill(&WHITE)?;
+        paper.draw(&Text::new(title, (LABELS as i32, 8), FONT.into_font().style(FontStyle::Bold)))?;
+        let mut x = 340;
+        for (words, colour) in legend {
+            paper.draw(&Rectangle::new([(x, 8), (x + 10, 18)], colour.filled()))?;
+            paper.draw(&Text::new(*words, (x + 14, 8), FONT))?;
+            x += 34 + 6 * words.len() as i32;
+        }
+        let seconds = (self.series.length * self.series.steps.len() as u64) as f64 / 1e9;
+        let ticks = RangedCoordi64::from(0..seconds as i64 + 1).key_points(12);
+        let times = (0..(seconds * 1e9) as i64).with_key_points(ticks.iter().map(|at| at * 1_000_000_000).collect());
+        let heights = scale.range.clone().with_key_points(scale.labels.keys().copied().collect());
+        let mut frame = ChartBuilder::on(&paper);
+        frame.margin_top(32).margin_right(20).x_label_area_size(28).y_label_area_size(LABELS);
+        let mut plot = frame.build_cartesian_2d(times, heights)?;
+        let (time, label) = (|at: &i64| format!("{} s", at / 1_000_000_000), |at: &i64| scale.labels[at].clone());
+        let mut mesh = plot.configure_mesh();
+        mesh.disable_mesh().axis_style(GREY).label_style(FONT).x_label_formatter(&time).y_label_formatter(&label).draw()?;
+        plot.draw_series(self.faults.iter().map(|fault| {
+            let corners = [(fault.begun as i64, scale.range.start), (fault.ended as i64, scale.range.end)];
+            Rectangle::new(corners, BLACK.mix(0.06).filled())
+        }))?;
+        draw(&mut plot)?;
+        paper.present()?;
+        drop((plot, paper));
+        Ok(svg)
     }
 
-    /// The faults' names, over their bands.
-    pub(super) fn faults(&self) -> Chart {
-        let label = |place: usize, fault: &Fault, text: String| Label {
-            at: self.axis.percent(u64::midpoint(fault.begun, fault.ended)),
-            text: if text.is_empty() { (place + 1).to_string() } else { format!("{} {text}", place + 1) },
-        };
-        let all = || self.faults.iter().enumerate();
-        let long: Vec<Label> = all().map(|(place, fault)| label(place, fault, fault.name.clone())).collect();
-        let short: Vec<Label> = all().map(|(place, fault)| label(place, fault, String::new())).collect();
-        let rows = rows_for(&long, 3);
-        Chart {
-            name: "faults",
-            title: "Faults",
-            summary: format!(
-                "{} over the run's time; the table of faults has them all",
-                counted(long.len() as u64, "fault")
-            ),
-            legend: Vec::new(),
-            height: u32::try_from(rows * 14).expect("a few rows"),
-            body: labels(&long, &short, rows),
+    /// Named rows, each with bars from one time to another.
+    fn bars(&self, title: &str, colour: RGBColor, rows: Vec<(String, Vec<(u64, u64)>)>) -> Result<String> {
+        self.chart(title, &[], Scale::rows(rows.iter().map(|(name, _)| name.clone())), |plot| {
+            for (row, (_, spans)) in rows.iter().enumerate() {
+                let (low, high) = (ground(row) + UNIT / 5, ground(row) + UNIT * 4 / 5);
+                let bar = |(from, until): &(u64, u64)| [(*from as i64, low), (*until as i64, high)];
+                plot.draw_series(spans.iter().map(|span| Rectangle::new(bar(span), colour.filled())))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Layers on top of each other, from `ground` up. `top` is the height of a step's layers up to one of them.
+    fn stack(&self, plot: &mut Plot, ground: i64, layers: &[Key], top: impl Fn(usize, usize) -> i64) -> Result<()> {
+        let length = self.series.length as i64;
+        // The highest first: each next one covers what is not its own.
+        for (layer, (_, colour)) in layers.iter().enumerate().rev() {
+            let tops: Vec<i64> = (0..self.series.steps.len()).map(|step| top(step, layer)).collect();
+            let (mut outline, mut x) = (vec![(0, ground)], 0);
+            for equal in tops.chunk_by(|one, other| one == other) {
+                outline.push((x, ground + equal[0]));
+                x += length * equal.len() as i64;
+                outline.push((x, ground + equal[0]));
+            }
+            outline.push((x, ground));
+            if layer == 0 || (0..tops.len()).any(|step| tops[step] > top(step, layer - 1)) {
+                plot.draw_series([Polygon::new(outline, colour)])?;
+            }
         }
+        Ok(())
+    }
+
+    /// When each kind of fault was at work.
+    pub(super) fn faults(&self) -> Result<String> {
+        let mut kinds: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        for fault in self.faults {
+            kinds.entry(fault.name.clone()).or_default().push((fault.begun, fault.ended));
+        }
+        self.bars("Faults", GREY, kinds.into_iter().collect())
     }
 
     /// How many answers came, by how the calls ended.
-    pub(super) fn rate(&self) -> Chart {
-        let height = 170;
-        let all = |step: &Step| self.series.per_second(step.ended.iter().sum());
-        let most = round_up(self.series.steps.iter().map(all).fold(1.0, f64::max));
-        let mut body = String::new();
-        for part in [0.0, 0.5, 1.0] {
-            body.push_str(&level(above(height, part), &count((most * part) as u64)));
-        }
-        // The highest first: each next one covers what is not its own.
-        let stacked = |upto: usize| {
-            let top = |step: &Step| self.series.per_second(step.ended[..=upto].iter().sum()) / most * f64::from(height);
-            self.series.steps.iter().map(|step| top(step).round() as u32).collect::<Vec<u32>>()
-        };
-        let classes = ["change", "read", "refused", "fail", "info"];
-        let areas: String = (0..classes.len()).rev().map(|upto| area(classes[upto], height, &stacked(upto))).collect();
-        body.push_str(&stretched(self.series.steps.len(), height, &areas));
-        let total = |call_end: CallEnd| {
-            self.series.steps.iter().map(|step| u64::from(step.ended[call_end as usize])).sum::<u64>()
-        };
-        Chart {
-            name: "rate",
-            title: "Answers per second",
-            summary: format!(
-                "{} changes, {} reads, {} refusals, {} calls that failed and {} of unknown outcome over the run's time",
-                count(total(CallEnd::Changed)),
-                count(total(CallEnd::Read)),
-                count(total(CallEnd::Refused)),
-                count(total(CallEnd::Fail)),
-                count(total(CallEnd::Info))
-            ),
-            legend: vec![
-                ("change", "ok: changed"),
-                ("read", "ok: read"),
-                ("refused", "fail: the log said no"),
-                ("fail", "fail: it never happened"),
-                ("info", "info: unknown"),
-            ],
-            height,
-            body,
-        }
+    pub(super) fn rate(&self) -> Result<String> {
+        let rate = |step: usize, upto: usize| self.series.per_second(self.series.steps[step].ended[..=upto].iter().sum()) as i64;
+        let most = (0..self.series.steps.len()).map(|step| rate(step, ENDS.len() - 1)).fold(1, i64::max);
+        let labels = RangedCoordi64::from(0..most).key_points(5).into_iter().map(|at| (at, count(at as u64))).collect();
+        let scale = Scale { range: 0..most, pixels: 170, labels };
+        self.chart("Answers per second", &ENDS, scale, |plot| self.stack(plot, 0, &ENDS, rate))
     }
 
     /// The times in which no change was acknowledged.
-    pub(super) fn gaps(&self) -> Chart {
-        let mut gaps: Vec<Gap> = gaps(self.stored).into_iter().filter(|gap| gap.length() >= GAP).collect();
-        gaps.sort_by_key(|gap| std::cmp::Reverse(gap.length()));
-        let summary = match gaps.first() {
-            Some(longest) => {
-                format!("The longest lasted {}, from {} on", duration(longest.length()), moment(longest.from))
-            }
-            None => format!("None lasted {}", duration(GAP)),
-        };
-        gaps.truncate(100);
-        let label = |gap: &Gap| Label {
-            at: self.axis.percent(u64::midpoint(gap.from, gap.until)),
-            text: duration(gap.length()),
-        };
-        let said: Vec<Label> = gaps.iter().map(label).collect();
-        let bars = gaps.iter().map(|gap| self.axis.band(gap.from, gap.until, "gap", &duration(gap.length())));
-        let body = format!("<svg y=\"18\" height=\"8\">{}</svg>{}", bars.collect::<String>(), labels(&said, &said, 1));
-        Chart { name: "gaps", title: "No change acknowledged for", summary, legend: Vec::new(), height: 28, body }
+    pub(super) fn gaps(&self) -> Result<String> {
+        let long = gaps(self.stored).into_iter().filter(|gap| gap.length() >= GAP).map(|gap| (gap.from, gap.until));
+        self.bars("No change acknowledged", ORANGE, vec![(format!("{} or more", duration(GAP)), long.collect())])
     }
 
-    /// How long calls took: each, or as good as each, and the quantiles.
-    pub(super) fn latency(&self, name: &'static str, dots: bool, lines: bool) -> Chart {
-        let height = 210;
-        let times = &self.series.times;
-        let least = times.first().map_or(1e6, |least| *least as f64).max(1e4);
-        let most = self.longest().max(least * 10.0);
-        let (low, high) = ((least * 0.8).log10(), (most * 1.2).log10());
-        let share = |nanos: f64| (nanos.max(1.0).log10() - low) / (high - low);
-        let mut body = String::new();
-        for decade in low.ceil() as i32..=high.floor() as i32 {
-            let said = duration(10_u64.pow(decade.unsigned_abs())).replace(".00", "").replace(".0", "");
-            body.push_str(&level(above(height, share(10_f64.powi(decade))), &said));
-        }
-        let mut legend = Vec::new();
-        if dots {
-            body.push_str(&self.dots(height, &share));
-            legend.extend([("dot refused", "refused"), ("dot ok", "ok"), ("dot fail", "fail"), ("dot info", "info")]);
-        }
-        if lines {
-            let line = |class: &str, of: fn(&Step) -> Option<u64>| {
-                let mut path = String::new();
-                let mut open = false;
-                for (place, step) in self.series.steps.iter().enumerate() {
-                    if let Some(nanos) = of(step) {
-                        let y = above(height, share(nanos as f64)).round();
-                        let _ = write!(path, "{}{} {y}", if open { 'L' } else { 'M' }, place * 2 + 1);
-                    }
-                    open = of(step).is_some();
-                }
-                format!("<path class=\"line {class}\" d=\"{path}\"/>")
-            };
-            let both = line("half", |step| step.half) + &line("most", |step| step.most);
-            body.push_str(&stretched(self.series.steps.len() * 2, height, &both));
-            legend.extend([("line half", "half of the calls are faster"), ("line most", "99 of 100 are")]);
-        }
-        let summary = match (super::faults::percentile(times, 50), super::faults::percentile(times, 99), times.last()) {
-            (Some(half), Some(most), Some(last)) => {
-                format!(
-                    "Half took up to {}, 99 of 100 up to {}, the longest {}",
-                    duration(half),
-                    duration(most),
-                    duration(*last)
-                )
-            }
-            _ => "No call was answered".into(),
-        };
-        Chart { name, title: "Time to the answer", summary, legend, height, body }
-    }
-
-    fn longest(&self) -> f64 {
-        let taken = |op| self.stored.ended(op).map(|ended| ended - op.invoked_at);
-        self.stored.ops.iter().filter(|op| !waits(op)).filter_map(taken).max().unwrap_or(0) as f64
-    }
-
-    /// A dot for each call; those that would cover each other are one.
-    fn dots(&self, height: u32, share: &dyn Fn(f64) -> f64) -> String {
-        let mut dots: [BTreeSet<(u64, u32)>; 4] = Default::default();
+    /// How long calls took: a dot for each, or the quantiles. Calls that would cover each other are one dot.
+    pub(super) fn latency(&self, quantiles: bool) -> Result<String> {
+        let length = self.series.length;
+        let mut dots = BTreeSet::new();
         for op in self.stored.ops.iter().filter(|op| !waits(op)) {
             let Some(ended) = self.stored.ended(op) else { continue };
-            let column = op.invoked_at * COLUMNS / self.axis.until.max(1);
-            let row = (above(height, share((ended - op.invoked_at) as f64)) / 2.0) as u32 * 2;
-            let list = match call_end(op) {
-                CallEnd::Refused => 0,
-                CallEnd::Changed | CallEnd::Read => 1,
-                CallEnd::Fail => 2,
-                CallEnd::Info => 3,
-            };
-            dots[list].insert((column, row));
+            dots.insert((call_end(op) as usize, op.invoked_at / length, logarithm(ended - op.invoked_at) / 8 * 8));
         }
-        let mut paths = String::new();
-        for (class, dots) in ["refused", "ok", "fail", "info"].iter().zip(&dots) {
-            let mut path = String::new();
-            let mut at = (0, 0);
-            for (column, row) in dots {
-                let (right, down) = (column - at.0, i64::from(*row) - at.1);
-                let _ = write!(path, "m{right}{}{down}h0", if down < 0 { "" } else { " " });
-                at = (*column, i64::from(*row));
+        let heights = || dots.iter().map(|(.., height)| *height);
+        let low = heights().min().unwrap_or(6 * UNIT) / UNIT;
+        let high = heights().max().map_or(low, |most| (most + 8) / UNIT) + 1;
+        let labels = (low..=high).map(|power| (power * UNIT, duration(10_u64.pow(power as u32)))).collect();
+        let scale = Scale { range: low * UNIT..high * UNIT, pixels: 200, labels };
+        let middle = |step: u64| (step * length + length / 2) as i64;
+        if !quantiles {
+            let dot = |(end, step, height): &(usize, u64, i64)| Circle::new((middle(*step), *height), 2, ENDS[*end].1.filled());
+            return self.chart("Time to the answer", &ENDS, scale, |plot| Ok(plot.draw_series(dots.iter().map(dot)).map(drop)?));
+        }
+        self.chart("Time to the answer", &QUANTILES, scale, |plot| {
+            let times: [fn(&Step) -> Option<u64>; 2] = [|step| step.half, |step| step.most];
+            for (time, (_, colour)) in times.iter().zip(QUANTILES) {
+                let point = |(at, step)| Some((middle(at), logarithm(time(step)?)));
+                let points: Vec<_> = (0..).zip(&self.series.steps).map(point).collect();
+                let line = |points: &[Option<_>]| PathElement::new(points.iter().flatten().copied().collect::<Vec<_>>(), colour);
+                plot.draw_series(points.split(Option::is_none).filter(|points| !points.is_empty()).map(line))?;
             }
-            let _ = write!(paths, "<path class=\"dot {class}\" d=\"M0 0{path}\"/>");
-        }
-        stretched(usize::try_from(COLUMNS).expect("a small number"), height, &paths)
+            Ok(())
+        })
     }
 
-    /// Which replica led in which term.
-    pub(super) fn leaders(&self, reigns: &[LeaderTerm], replicas: u64) -> Chart {
-        let row = 18;
-        let height = u32::try_from(replicas).unwrap_or(u32::MAX).clamp(1, 64) * row;
-        let mut body = String::new();
-        for replica in 1..=replicas.min(64) {
-            let y = f64::from(row) * (replica as f64 - 0.5);
-            body.push_str(&level(y, &format!("replica {replica}")));
-        }
-        for LeaderTerm { term, from, until, leader } in reigns {
-            let Some(leader) = leader else { continue };
-            let bar = self.axis.band(*from, *until, "change", &format!("term {term}: replica {leader}"));
-            let y = u64::from(row) * (leader - 1) + 3;
-            let _ = write!(body, "<svg y=\"{y}\" height=\"{}\">{bar}</svg>", row - 6);
-        }
-        let terms = reigns.len() as u64;
-        let summary =
-            format!("{}, so {}", counted(terms, "term"), counted(terms.saturating_sub(1), "change of leader"));
-        Chart { name: "leaders", title: "Leader", summary, legend: Vec::new(), height, body }
+    /// Which replica led when.
+    pub(super) fn leaders(&self, reigns: &[LeaderTerm], replicas: u64) -> Result<String> {
+        let led = |id| reigns.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
+        let last = reigns.iter().filter_map(|reign| reign.leader).fold(replicas, u64::max);
+        self.bars("Leader", BLUE, (1..=last.min(64)).map(|id| (format!("replica {id}"), led(id).collect())).collect())
     }
 
     /// Each worker's states; where there are too many workers, those that were out of use for longest.
-    pub(super) fn workers(&self, lives: &[Timeline]) -> Chart {
+    pub(super) fn workers(&self, lives: &[Timeline]) -> Result<String> {
         let mut drawn: Vec<(usize, &Timeline)> = lives.iter().enumerate().collect();
         drawn.sort_by_key(|(_, life)| std::cmp::Reverse(life.away));
         drawn.truncate(DRAWN);
         drawn.sort_by_key(|(place, _)| *place);
-        let step = ROW + BETWEEN;
-        let mut body = String::new();
-        for ((_, life), y) in drawn.iter().zip((0..).step_by(step as usize)) {
-            let mut areas = String::new();
-            for upto in (0..STATES.len()).rev().filter(|place| life.steps.iter().any(|step| step[*place] > 0)) {
-                let top = |shares: &[u64; 7]| {
-                    let sum: u64 = shares[..=upto].iter().sum();
-                    (sum as f64 / self.series.length as f64 * f64::from(ROW)).round() as u32
-                };
-                let tops: Vec<u32> = life.steps.iter().map(top).collect();
-                areas.push_str(&area(&state(STATES[upto]).to_lowercase(), ROW, &tops));
-            }
-            let name = life.worker.split_once('/').map_or(life.worker.as_str(), |(_, name)| name);
-            let _ = write!(
-                body,
-                "<text class=\"y\" x=\"0\" dx=\"-8\" y=\"{}\">{}</text><svg y=\"{y}\">{}</svg>",
-                y + 11,
-                escaped(name),
-                stretched(life.steps.len(), ROW, &areas)
-            );
-        }
-        let known = |state| lives.iter().any(|life| life.steps.iter().any(|step| step[state] > 0));
-        let legend = (0..STATES.len()).filter(|place| known(*place)).map(|place| KEYS[place]);
-        Chart {
-            name: "workers",
-            title: "Workers",
-            summary: format!(
-                "The states of {} over the run's time; the table of workers has the figures",
-                counted(drawn.len() as u64, "worker")
-            ),
-            legend: legend.collect(),
-            height: u32::try_from(drawn.len()).expect("a few").max(1) * step,
-            body,
-        }
+        let legend: Vec<Key> = STATES.into_iter().map(state).zip(STATE_COLOURS).collect();
+        self.chart("Workers", &legend, Scale::rows(drawn.iter().map(|(_, life)| life.worker.clone())), |plot| {
+            drawn.iter().enumerate().try_for_each(|(row, (_, life))| {
+                // In tenths of a step, so that neighbours are often equal.
+                let tenths = |step: usize, upto: usize| (life.steps[step][..=upto].iter().sum::<u64>() * 10).div_ceil(self.series.length);
+                self.stack(plot, ground(row), &legend, |step, upto| tenths(step, upto) as i64 * UNIT / 12)
+            })
+        })
     }
 }
-
-/// Classes and names of [`STATES`].
-const KEYS: [(&str, &str); 7] = [
-    ("busy", "Busy"),
-    ("cleaning", "Cleaning"),
-    ("ready", "Ready"),
-    ("available", "Available"),
-    ("maintenance", "Maintenance"),
-    ("lost", "Lost"),
-    ("retired", "Retired"),
-];

@@ -4,8 +4,7 @@
 //!   verdict in words, figures ── what went wrong ── the run over time ── failovers ── faults ── workers ── judges ── again
 //! ```
 //!
-//! It needs nothing but itself: no outside style, script or font, and its policy forbids them. All of it can be read without
-//! its script, which only adds a line through the charts.
+//! It needs nothing but itself: it has no script, and its policy forbids styles and fonts from outside.
 //!
 //! Never here: what is charted, see `charts.rs`; which calls show a violation, see `evidence.rs`.
 
@@ -15,7 +14,6 @@ use super::charts::{DRAWN, Drawing};
 use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
 use super::lives::{STATES, Timeline};
-use super::plot::{Chart, STYLE};
 use super::stored::{CallEnd, Remark, call_end};
 use super::tables::{calls, judges, log, required};
 use super::words::{self, count, counted, duration, escaped, moment};
@@ -30,8 +28,8 @@ pub(super) struct Page<'a> {
     pub(super) remarks: &'a [Remark],
     pub(super) evidence: &'a [Evidence<'a>],
     pub(super) lives: &'a [Timeline],
-    /// From the top down.
-    pub(super) charts: &'a [Chart],
+    /// From the top down: each with its file's name, as SVG.
+    pub(super) charts: &'a [(&'a str, String)],
     /// The names of the files beside it.
     pub(super) files: &'a [String],
     /// How to run it again.
@@ -55,14 +53,11 @@ impl Page<'_> {
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
              content=\"width=device-width,initial-scale=1\">\n<meta http-equiv=\"Content-Security-Policy\" \
-             content=\"default-src 'none';style-src 'unsafe-inline';script-src 'unsafe-inline'\">\n<title>{name} · {}</title>\n\
-             <style>\n{STYLE}{}</style>\n</head>\n<body>\n<main>\n{}</main>\n<script type=\"application/json\" \
-             id=\"steps\">{}</script>\n<script>\n{}</script>\n</body>\n</html>\n",
+             content=\"default-src 'none';style-src 'unsafe-inline'\">\n<title>{name} · {}</title>\n\
+             <style>\n{}</style>\n</head>\n<body>\n<main>\n{}</main>\n</body>\n</html>\n",
             self.headline().1,
             include_str!("page.css"),
             sections.concat(),
-            self.steps(),
-            include_str!("page.js"),
         )
     }
 
@@ -190,21 +185,16 @@ impl Page<'_> {
     }
 
     fn time(&self) -> String {
-        let last = self.charts.len().saturating_sub(1);
-        let charts =
-            self.charts.iter().enumerate().map(|(place, chart)| chart.inline(self.drawing.axis, place == last));
+        // The namespace is for files of their own.
+        let charts = self.charts.iter().map(|(_, svg)| svg.replacen(" xmlns=\"http://www.w3.org/2000/svg\"", "", 1));
         let left_out = match self.lives.len() {
             0..=DRAWN => String::new(),
             all => format!(" Of {all} workers the {DRAWN} are drawn that were out of use for longest."),
         };
         format!(
             "<section id=\"time\">\n<h2>The run over time</h2>\n<p class=\"dim\">Grey bands are faults, from their begin until \
-             they were undone; a dashed one had no measured effect. Calls that would cover each other are one dot.{left_out}</p>\n\
-             <div class=\"now\" hidden><input type=\"range\" min=\"0\" max=\"{}\" value=\"0\" aria-label=\"A moment of the \
-             run\"><output></output></div>\n<div class=\"charts\"><svg class=\"behind\" aria-hidden=\"true\">{}</svg>{}<div \
-             class=\"cursor\" hidden></div></div>\n</section>\n",
-            self.drawing.series.steps.len().saturating_sub(1),
-            self.drawing.bands(),
+             they were undone. Calls that would cover each other are one dot.{left_out}</p>\n\
+             <div class=\"charts scroll\" tabindex=\"0\">{}</div>\n</section>\n",
             charts.collect::<String>()
         )
     }
@@ -322,27 +312,6 @@ impl Page<'_> {
             escaped(self.again),
             files.collect::<String>()
         )
-    }
-
-    /// What the line through the charts reads out: for each step its answers, its times and the faults that lasted.
-    fn steps(&self) -> String {
-        let Drawing { faults, series, .. } = &self.drawing;
-        let rates: Vec<[u64; 5]> =
-            series.steps.iter().map(|step| step.ended.map(|calls| series.per_second(calls).round() as u64)).collect();
-        let time = |nanos: Option<u64>| nanos.map_or(String::new(), duration);
-        let times: Vec<[String; 2]> = series.steps.iter().map(|step| [time(step.half), time(step.most)]).collect();
-        let faults: Vec<(u64, u64, String)> = faults
-            .iter()
-            .zip(1..)
-            .map(|(fault, place)| {
-                (fault.begun / series.length, fault.ended / series.length, format!("{place} {}", fault.name))
-            })
-            .collect();
-        let steps = serde_json::json!({
-            "seconds": series.length as f64 / 1e9, "rates": rates, "times": times, "faults": faults,
-        });
-        // No text can end the element that it stands in.
-        steps.to_string().replace('<', "\\u003c")
     }
 }
 

@@ -135,8 +135,18 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
     for outside in ["http:", "https:", "src=", "url(", "@import", "<link"] {
         assert!(!page.contains(outside), "the page asks for something outside: {outside}");
     }
-    for chart in ["latency-raw", "latency-quantiles", "rate", "leaders"] {
-        well_formed(&std::fs::read_to_string(folder.path().join(format!("{chart}.svg"))).unwrap());
+    let marks = [
+        ("faults", "burn-&lt;i&gt;disk"),
+        ("latency-raw", "<circle"),
+        ("latency-quantiles", "p99"),
+        ("rate", "<polygon"),
+        ("leaders", "replica 1"),
+        ("workers", "p/&lt;b&gt;w&amp;"),
+    ];
+    for (chart, mark) in marks {
+        let svg = std::fs::read_to_string(folder.path().join(format!("{chart}.svg"))).unwrap();
+        well_formed(&svg);
+        assert!(svg.contains(mark), "{chart} lacks {mark}: {svg}");
     }
     let exported = std::fs::read_to_string(folder.path().join("knossos/mutex-p+-b-w--1.edn")).unwrap();
     assert_eq!(exported.lines().count(), 2, "one lease, still held: {exported}");
