@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum as _;
 use remuda_wire::json::descriptors;
 
-use crate::generator::{Fault, Workload, word};
+use crate::generator::{Fault, QUICK, Workload, word};
 use crate::report::is_judge;
 
 const PACKAGE: &str = "remuda.v1";
@@ -16,6 +16,8 @@ const PACKAGE: &str = "remuda.v1";
 const SHARED: [&str; 3] = ["ResponseHeader", "ReadOptions", "RequestOptions"];
 /// The judge of what no program acts on.
 const NOBODY: &str = "nobody";
+/// Workloads and clients that have no part in a quick run. The roles of the other workloads are in `mixed`.
+const NOT_QUICK: [&str; 5] = ["share", "sharer", "guest", "keeper", "earlier"];
 
 /// A field, by its message and its name.
 type Field = (String, String);
@@ -78,6 +80,7 @@ fn faults(row: &Row) -> Vec<String> {
     let (tests, ours): (Vec<&String>, Vec<&String>) = row.judges.iter().partition(|judge| judge.contains('/'));
     let tests: Vec<PathBuf> = tests.into_iter().map(|test| root().join(test)).collect();
     let mut faults: Vec<String> = tests.iter().filter(|test| !test.exists()).map(|test| format!("{test:?}")).collect();
+    let by_harness = !ours.is_empty();
     faults.extend(ours.into_iter().filter(|judge| !is_judge(judge)).cloned());
     let has = |test: &PathBuf, name: &str| {
         let function =
@@ -90,7 +93,14 @@ fn faults(row: &Row) -> Vec<String> {
             || Workload::value_variants().iter().any(|known| word(*known) == name)
             || Fault::value_variants().iter().any(|known| known.name() == name)
     };
-    let exists = |name: &str| if tests.is_empty() { in_a_run(name) } else { tests.iter().any(|test| has(test, name)) };
+    let exists = |name: &str| (by_harness && in_a_run(name)) || tests.iter().any(|test| has(test, name));
+    let is_long = |name: &String| {
+        NOT_QUICK.contains(&name.as_str())
+            || Fault::value_variants().iter().any(|fault| fault.name() == *name && !QUICK.contains(fault))
+    };
+    if tests.is_empty() && !row.seen.is_empty() && row.seen.iter().all(is_long) {
+        faults.push("quick run or test that asks".to_owned());
+    }
     faults.extend(row.seen.iter().filter(|name| !exists(name)).cloned());
     if row.judges.is_empty() || row.seen.is_empty() {
         faults.push("an empty cell".to_owned());
@@ -129,5 +139,7 @@ fn a_row_without_a_judge_is_a_fault() {
     assert_eq!(faults("`jury`", "`mixed`"), ["jury"]);
     assert_eq!(faults("`witness`", "`quiet`"), ["quiet"]);
     assert_eq!(faults("`jepsen/src/answers.rs`", "`nothing`"), ["nothing"]);
+    assert_eq!(faults("`witness`", "`kill-leader`"), [""; 0]);
+    assert_eq!(faults("`members`", "`resize`"), ["quick run or test that asks"]);
     assert_eq!(faults("`witness`", ""), ["an empty cell"]);
 }

@@ -15,6 +15,11 @@ use anyhow::{Context as _, Result};
 use remuda_tests::guarantees::history::{Committed, Condition, Event, Statement};
 use serde_json::Value;
 
+use crate::cluster::POOL;
+
+/// The steps of the default plan, by which the workers of [`POOL`] are cleaned.
+const STEPS: [&str; 8] = ["stop", "strays", "mounts", "files", "temp", "ipc", "sockets", "baseline"];
+
 /// A run that the registry took for clean, and what its receipt says against that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcceptedRun {
@@ -153,11 +158,18 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
         let all = receipt.get(part).and_then(Value::as_array).into_iter().flatten();
         all.filter(|one| !is_well(one)).map(|one| one["name"].as_str().unwrap_or_default().to_owned()).collect()
     };
+    let worker = bare(result["worker"].as_str().unwrap_or_default());
+    let mut unseen: Vec<String> = of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
+    // A run that only stops a job has a good receipt, too, and has cleaned nothing.
+    let named = of("steps", |_| false);
+    if worker.split('/').next() == Some(POOL) {
+        unseen.extend(STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
+    }
     Some(AcceptedRun {
         revision,
         ordinal: u32::try_from(number(&command["firstEvent"])).unwrap_or(0),
-        worker: bare(result["worker"].as_str().unwrap_or_default()),
-        unseen: of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE"),
+        worker,
+        unseen,
         failed: of("probes", |probe| probe["passed"] == true),
     })
 }
@@ -382,6 +394,16 @@ mod tests {
             merge(&[dumped(1, text)]).accepted,
             [AcceptedRun { revision: 5, ordinal: 0, worker, unseen, failed }]
         );
+    }
+
+    #[test]
+    fn a_step_that_a_receipt_leaves_out_was_not_seen() {
+        let text = concat!(
+            r#"{"revision":"5","commands":[{"result":{"verdict":"CLEAN","worker":"pools/default/workers/w"},"#,
+            r#""receipt":{"steps":[{"name":"stop","observed":true,"outcome":"OUTCOME_DONE"}]}}]}"#,
+            "\n"
+        );
+        assert_eq!(merge(&[dumped(1, text)]).accepted[0].unseen, STEPS[1..]);
     }
 
     #[test]

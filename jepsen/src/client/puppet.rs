@@ -7,6 +7,8 @@
 //!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted ─> again: the same ─> lease, return
 //! ```
 //!
+//! At times it first reports that run 1 has failed: no real cleaning fails in a quick run.
+//!
 //! Never here: what a real agent does.
 
 use anyhow::Result;
@@ -20,6 +22,8 @@ use crate::history::RequestInfo;
 
 /// The agent's id.
 const AGENT: &str = "puppet-agent";
+/// One of so many cleanings fails at first.
+const FAILS_EVERY: u64 = 3;
 
 /// What it remembers.
 #[derive(Debug, Default)]
@@ -27,6 +31,7 @@ pub(super) struct Puppet {
     /// The number of its worker. One that is worn out is followed by the next.
     number: u64,
     incarnation: u64,
+    cleanings: u64,
     pub(super) session: u64,
 }
 
@@ -59,6 +64,10 @@ impl Worker {
     /// Cleans a worker whose open run is known, by way of a new session and a new run.
     async fn clean(&mut self, worker: &str, old: u64) -> Result<()> {
         let before = self.puppet.session;
+        self.puppet.cleanings += 1;
+        if self.puppet.cleanings.is_multiple_of(FAILS_EVERY) {
+            self.report_as(false, AGENT, worker, (old, before), 1).await?;
+        }
         if !self.open(AGENT, &[worker.to_owned()]).await? {
             return Ok(());
         }
@@ -103,15 +112,20 @@ impl Worker {
     }
 
     /// Reports a run as clean, for the `attempt`th time.
-    pub(super) async fn report(
+    pub(super) async fn report(&mut self, agent: &str, worker: &str, run: (u64, u64), attempt: u32) -> Result<()> {
+        self.report_as(true, agent, worker, run, attempt).await
+    }
+
+    async fn report_as(
         &mut self,
+        clean: bool,
         agent: &str,
         worker: &str,
         (run, session): (u64, u64),
         attempt: u32,
     ) -> Result<()> {
-        let call = Call::Report { worker: bare(worker), run, session, clean: true, declared: false };
-        let (agent_id, receipt) = (agent.into(), Some(receipt()));
+        let call = Call::Report { worker: bare(worker), run, session, clean, declared: false };
+        let (agent_id, receipt) = (agent.into(), Some(receipt(clean)));
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
         let (answer, node) = match self.client.ask_with(self.patience().with_effect(), request).await {
@@ -122,12 +136,12 @@ impl Worker {
     }
 }
 
-/// The receipt of a cleaning after which everything is as it must be.
-fn receipt() -> v1::CleaningReceipt {
+/// The receipt of a cleaning whose step says that it is done. Where that was not `observed`, the worker is not clean.
+fn receipt(observed: bool) -> v1::CleaningReceipt {
     let step = v1::StepResult {
         name: PUPPET_STEP.into(),
         outcome: v1::step_result::Outcome::Done.into(),
-        observed: true,
+        observed,
         tries: 1,
         ..Default::default()
     };

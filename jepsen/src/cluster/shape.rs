@@ -295,7 +295,9 @@ impl Shape {
 /// The pool of workers whose agent is a client: they are clean when it says so, and need not be cleaned soon.
 pub(super) fn puppets() -> v1::PoolSpec {
     let stop = v1::Step { name: PUPPET_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
-    let cleaning = v1::CleaningSettings { steps: vec![stop], start_within: seconds(3_600), ..Default::default() };
+    // Their agents replace runs all the time, and there is no operator.
+    let cleaning =
+        v1::CleaningSettings { steps: vec![stop], start_within: seconds(3_600), attempts: 100, ..Default::default() };
     let lease = v1::LeaseSettings { ttl: seconds(LEASE), ..Default::default() };
     v1::PoolSpec { lease: Some(lease), cleaning: Some(cleaning), max_uses: PUPPET_USES, ..Default::default() }
 }
@@ -304,16 +306,7 @@ pub(super) fn puppets() -> v1::PoolSpec {
 pub(super) fn shared() -> v1::PoolSpec {
     use remuda_tests::guarantees::in_turn::{LABEL, LIMIT, LIMITED, NIGHTLY};
     let limits = vec![v1::Limit { jobs: format!("{LABEL}={LIMITED}"), workers: LIMIT, ..Default::default() }];
-    // Its agent replaces runs all the time, and there is no operator.
-    let cleaning = puppets().cleaning.map(|cleaning| v1::CleaningSettings { attempts: 100, ..cleaning });
-    v1::PoolSpec {
-        share_by: LABEL.into(),
-        make_way: format!("{LABEL}={NIGHTLY}"),
-        limits,
-        cleaning,
-        max_uses: 0,
-        ..puppets()
-    }
+    v1::PoolSpec { share_by: LABEL.into(), make_way: format!("{LABEL}={NIGHTLY}"), limits, max_uses: 0, ..puppets() }
 }
 
 /// Whether an executable has failpoints. A release build does not even have the variable's name in it.

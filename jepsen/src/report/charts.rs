@@ -53,7 +53,8 @@ const STATE_COLOURS: [RGBColor; 7] = [
 /// An entry of a legend.
 type Key = (&'static str, RGBColor);
 /// Nanoseconds to the right, a chart's own units upwards.
-type Plot<'a, 'b> = ChartContext<'a, SVGBackend<'b>, Cartesian2d<WithKeyPoints<RangedCoordi64>, WithKeyPoints<RangedCoordi64>>>;
+type Plot<'a, 'b> =
+    ChartContext<'a, SVGBackend<'b>, Cartesian2d<WithKeyPoints<RangedCoordi64>, WithKeyPoints<RangedCoordi64>>>;
 
 /// What all charts need.
 pub(super) struct Drawing<'a> {
@@ -83,7 +84,8 @@ struct Scale {
 impl Scale {
     /// Rows with these names, the first at the top. Row `n` has its ground at [`ground`].
     fn rows(names: impl IntoIterator<Item = String>) -> Self {
-        let labels: BTreeMap<_, _> = names.into_iter().enumerate().map(|(n, name)| (ground(n) + UNIT / 2, name)).collect();
+        let labels: BTreeMap<_, _> =
+            names.into_iter().enumerate().map(|(n, name)| (ground(n) + UNIT / 2, name)).collect();
         let rows = labels.len().max(1);
         Self { range: ground(rows - 1)..0, pixels: ROW * rows as u32, labels }
     }
@@ -100,7 +102,13 @@ fn logarithm(nanos: u64) -> i64 {
 
 impl Drawing<'_> {
     /// A chart with its title, legend, axes and the faults' bands, and with what `draw` adds.
-    fn chart(&self, title: &str, legend: &[Key], scale: Scale, draw: impl FnOnce(&mut Plot) -> Result<()>) -> Result<String> {
+    fn chart(
+        &self,
+        title: &str,
+        legend: &[Key],
+        scale: Scale,
+        draw: impl FnOnce(&mut Plot) -> Result<()>,
+    ) -> Result<String> {
         let mut svg = String::new();
         let paper = SVGBackend::with_string(&mut svg, (WIDTH, scale.pixels + 60)).into_drawing_area();
         paper.fill(&WHITE)?;
@@ -120,7 +128,12 @@ impl Drawing<'_> {
         let mut plot = frame.build_cartesian_2d(times, heights)?;
         let (time, label) = (|at: &i64| format!("{} s", at / 1_000_000_000), |at: &i64| scale.labels[at].clone());
         let mut mesh = plot.configure_mesh();
-        mesh.disable_mesh().axis_style(GREY).label_style(FONT).x_label_formatter(&time).y_label_formatter(&label).draw()?;
+        mesh.disable_mesh()
+            .axis_style(GREY)
+            .label_style(FONT)
+            .x_label_formatter(&time)
+            .y_label_formatter(&label)
+            .draw()?;
         plot.draw_series(self.faults.iter().map(|fault| {
             let corners = [(fault.begun as i64, scale.range.start), (fault.ended as i64, scale.range.end)];
             Rectangle::new(corners, BLACK.mix(0.06).filled())
@@ -174,7 +187,9 @@ impl Drawing<'_> {
 
     /// How many answers came, by how the calls ended.
     pub(super) fn rate(&self) -> Result<String> {
-        let rate = |step: usize, upto: usize| self.series.per_second(self.series.steps[step].ended[..=upto].iter().sum()) as i64;
+        let rate = |step: usize, upto: usize| {
+            self.series.per_second(self.series.steps[step].ended[..=upto].iter().sum()) as i64
+        };
         let most = (0..self.series.steps.len()).map(|step| rate(step, ENDS.len() - 1)).fold(1, i64::max);
         let labels = RangedCoordi64::from(0..most).key_points(5).into_iter().map(|at| (at, count(at as u64))).collect();
         let scale = Scale { range: 0..most, pixels: 170, labels };
@@ -202,15 +217,21 @@ impl Drawing<'_> {
         let scale = Scale { range: low * UNIT..high * UNIT, pixels: 200, labels };
         let middle = |step: u64| (step * length + length / 2) as i64;
         if !quantiles {
-            let dot = |(end, step, height): &(usize, u64, i64)| Circle::new((middle(*step), *height), 2, ENDS[*end].1.filled());
-            return self.chart("Time to the answer", &ENDS, scale, |plot| Ok(plot.draw_series(dots.iter().map(dot)).map(drop)?));
+            let dot = |(end, step, height): &(usize, u64, i64)| {
+                Circle::new((middle(*step), *height), 2, ENDS[*end].1.filled())
+            };
+            return self.chart("Time to the answer", &ENDS, scale, |plot| {
+                Ok(plot.draw_series(dots.iter().map(dot)).map(drop)?)
+            });
         }
         self.chart("Time to the answer", &QUANTILES, scale, |plot| {
             let times: [fn(&Step) -> Option<u64>; 2] = [|step| step.half, |step| step.most];
             for (time, (_, colour)) in times.iter().zip(QUANTILES) {
                 let point = |(at, step)| Some((middle(at), logarithm(time(step)?)));
                 let points: Vec<_> = (0..).zip(&self.series.steps).map(point).collect();
-                let line = |points: &[Option<_>]| PathElement::new(points.iter().flatten().copied().collect::<Vec<_>>(), colour);
+                let line = |points: &[Option<_>]| {
+                    PathElement::new(points.iter().flatten().copied().collect::<Vec<_>>(), colour)
+                };
                 plot.draw_series(points.split(Option::is_none).filter(|points| !points.is_empty()).map(line))?;
             }
             Ok(())
@@ -219,7 +240,8 @@ impl Drawing<'_> {
 
     /// Which replica led when.
     pub(super) fn leaders(&self, reigns: &[LeaderTerm], replicas: u64) -> Result<String> {
-        let led = |id| reigns.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
+        let led =
+            |id| reigns.iter().filter(move |reign| reign.leader == Some(id)).map(|reign| (reign.from, reign.until));
         let last = reigns.iter().filter_map(|reign| reign.leader).fold(replicas, u64::max);
         self.bars("Leader", BLUE, (1..=last.min(64)).map(|id| (format!("replica {id}"), led(id).collect())).collect())
     }
@@ -234,7 +256,9 @@ impl Drawing<'_> {
         self.chart("Workers", &legend, Scale::rows(drawn.iter().map(|(_, life)| life.worker.clone())), |plot| {
             drawn.iter().enumerate().try_for_each(|(row, (_, life))| {
                 // In tenths of a step, so that neighbours are often equal.
-                let tenths = |step: usize, upto: usize| (life.steps[step][..=upto].iter().sum::<u64>() * 10).div_ceil(self.series.length);
+                let tenths = |step: usize, upto: usize| {
+                    (life.steps[step][..=upto].iter().sum::<u64>() * 10).div_ceil(self.series.length)
+                };
                 self.stack(plot, ground(row), &legend, |step, upto| tenths(step, upto) as i64 * UNIT / 12)
             })
         })

@@ -228,3 +228,26 @@ fn words_are_upper_snake() {
     assert_eq!(word("LeaseExpired"), "LEASE_EXPIRED");
     assert_eq!(word("Ready"), "READY");
 }
+
+#[test]
+fn a_grant_without_an_endpoint_says_that_its_agent_is_silent() {
+    use remuda_registry::outcome::Grant;
+    use remuda_registry::{LogTime, Millis, Revision, Token, WorkerId};
+
+    for (endpoint, silent) in [("", true), ("http://host:7500", false)] {
+        let grant = Grant {
+            worker: WorkerId { pool: "p".into(), name: "w".into() },
+            epoch: Token(7),
+            job: "j".into(),
+            agent: "a".into(),
+            endpoint: endpoint.into(),
+            revision: Revision(3),
+            deadline: LogTime(9_000),
+            ttl: Millis(9_000),
+            unclaimed: false,
+            probation: false,
+        };
+        let shown = crate::convert::lease::grant_out(&grant, &Default::default(), "", LogTime(0), |left| left);
+        assert_eq!((shown.agent_silent, shown.execution_endpoint.as_str()), (silent, endpoint));
+    }
+}
