@@ -16,7 +16,7 @@ pub(crate) const EVERYTHING: &str = "info,openraft=warn";
 /// How often each transition stands in the logs at `info`, by revision and ordinal.
 fn transitions(replicas: &[Process]) -> BTreeMap<(u64, u32), usize> {
     let mut logged = BTreeMap::new();
-    for log in replicas.iter().map(Process::log) {
+    for log in replicas.iter().map(|replica| replica.log()) {
         for line in log.lines().filter(|line| line.contains(" INFO remuda::transitions: ")) {
             let field = |name| line.split_whitespace().find_map(|word| word.strip_prefix(name));
             let place = field("revision=").zip(field("ordinal="));

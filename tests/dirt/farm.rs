@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use remuda_client::Client;
-use remuda_tests::wall::{self, WallClock};
 use remuda_testbed::{Process, settings};
+use remuda_tests::wall::{self, WallClock};
 use remuda_wire::v1;
 use rustix::process::Signal;
 

@@ -58,7 +58,8 @@ impl Deployment {
     pub(crate) fn new(folder: &Path) -> Result<Self> {
         let mut all = Self { folder: folder.to_owned(), replicas: vec![], agents: vec![], ports: Ports::take()? };
         // Each start says which release it is.
-        let process = |word, number, text: &str| Process::new("".as_ref(), word, &format!("{word}{number}"), folder, text);
+        let process =
+            |word, number, text: &str| Process::new("".as_ref(), word, &format!("{word}{number}"), folder, text);
         for number in 1..=REPLICAS {
             all.replicas.push(Replica { process: process("server", number, "")?, place: number });
         }
@@ -110,7 +111,8 @@ impl Deployment {
 
     /// Writes a replica's settings, with every founder where it is now.
     pub(crate) fn write_settings(&self, number: u16) -> Result<()> {
-        let founders: Vec<_> = (1..=FOUNDERS).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect();
+        let founders: Vec<_> =
+            (1..=FOUNDERS).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect();
         let id = (number <= FOUNDERS).then_some(number.into());
         let text = settings::replica(id, &self.data(number), &founders, self.ports.listen(self.place(number)));
         Ok(std::fs::write(self.settings(number), text)?)

@@ -20,7 +20,6 @@ use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, tried_to_destructi
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::outside;
-use crate::process::Process;
 use crate::puppet::{Puppet, is, pool_spec, worker};
 use crate::secure::{roll, start_again};
 use crate::shape;
@@ -52,7 +51,7 @@ fn with<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
 
 /// Starts all replicas again, so that they take accounts only.
 fn require(cluster: &mut Cluster) -> Result<()> {
-    cluster.replicas.iter_mut().try_for_each(Process::kill)?;
+    cluster.replicas.iter_mut().try_for_each(|replica| replica.kill())?;
     cluster.replicas.iter_mut().try_for_each(|replica| {
         replica.settings(&[REQUIRED]);
         replica.start("")
