@@ -53,7 +53,8 @@ struct Return {
     job_failed: bool,
 }
 
-/// How much people will ask about a return. Where there are too many, the lower go first.
+/// How much people will ask about a return. Where there are too many, the lower go first; but see
+/// [`limits::FAILED_JOBS_KEPT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Interest {
     Fine,

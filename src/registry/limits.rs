@@ -83,7 +83,8 @@ pub const EVENTS_SLACK: usize = EVENTS_MAX / 100;
 pub const RETURNS_AGE_MAX: Millis = Millis::hours(24);
 /// Ended returns kept at most, with their runs and receipts; failed ones go last.
 pub const RETURNS_MAX: usize = if cfg!(test) { 400 } else { 100_000 };
-/// So many of them go after all others because their jobs failed. Not more: a return that has just ended is still asked for.
+/// Jobs that did not succeed are kept longer than those that did, up to this many. Further ones go first, so that a flood of failures
+/// leaves room for others.
 pub const FAILED_JOBS_KEPT: usize = RETURNS_MAX / 2;
 /// Ended returns above the bound before they are trimmed.
 pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;

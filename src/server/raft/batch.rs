@@ -8,7 +8,7 @@
 //! 1. Commands that are proposed together become *groups*. A group is one buffer, one item of the queue and one answer, so its
 //!    commands share what these cost.
 //! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more than a
-//!    command in it. So the next frame goes once it has as many commands as are in flight, or an earlier one has ended. One or two
+//!    command in it. So the next frame goes once it is full, or has as many commands as are still in flight. One or two
 //!    callers never wait, and no timer holds anything back.
 //! 3. A frame is bounded in bytes, too: a follower must have synced it well before its append stream counts as stalled.
 //!
