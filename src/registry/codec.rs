@@ -28,30 +28,16 @@ impl Flavor for End<'_> {
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> Result<()> {
-        copy(bytes, self.0);
+        // Most are numbers of one byte, for which a call to copy takes longer than the copy.
+        match bytes {
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
         Ok(())
     }
 
     fn finalize(self) -> Result<()> {
         Ok(())
-    }
-}
-
-/// Puts bytes at the end of others. Most are short texts, for which a call to copy them takes longer than the copy.
-#[inline]
-pub(crate) fn copy(from: &[u8], to: &mut Vec<u8>) {
-    let end = to.len() + from.len();
-    // Those at the end may overlap those at the begin.
-    if let (Some(first), Some(last), ..=16) = (from.first_chunk::<8>(), from.last_chunk::<8>(), from.len()) {
-        to.extend_from_slice(first);
-        to.truncate(end - 8);
-        to.extend_from_slice(last);
-    } else if let (Some(first), Some(last), ..8) = (from.first_chunk::<4>(), from.last_chunk::<4>(), from.len()) {
-        to.extend_from_slice(first);
-        to.truncate(end - 4);
-        to.extend_from_slice(last);
-    } else {
-        to.extend_from_slice(from);
     }
 }
 
@@ -72,15 +58,5 @@ mod tests {
         let mut bytes = vec![7];
         append(&value, &mut bytes);
         assert_eq!(bytes[1..], postcard::to_allocvec(&value).unwrap());
-    }
-
-    #[test]
-    fn texts_of_any_length_are_copied() {
-        let from: Vec<u8> = (1..40).collect();
-        for length in 0..from.len() {
-            let mut to = vec![0; 3];
-            copy(&from[..length], &mut to);
-            assert_eq!((&to[..3], &to[3..]), (&[0; 3][..], &from[..length]));
-        }
     }
 }

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::account::Account;
-use crate::codec::{append, copy};
+use crate::codec::append;
 use crate::event::{Event, ReturnResult};
 use crate::failure_policy::{JobKey, JobKeyId};
 use crate::id::{AccountId, AgentId, JobId, PoolId, ReceiptDigest, Revision, SessionId, Token, WaiterId, WorkerId};
@@ -407,7 +407,7 @@ impl<'a> Key<'a> {
     }
 
     pub(crate) fn text(self, text: &str) -> Self {
-        copy(text.as_bytes(), self.0);
+        self.0.extend_from_slice(text.as_bytes());
         self.0.push(0);
         self
     }

@@ -14,9 +14,10 @@
 //!
 //! Never here: filters, messages, waiting in `published`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};

@@ -20,8 +20,8 @@ use crate::worker::{
     AuditInfo, Cause, MaintenanceReason, RetiredReason, StateKind, Step, Verdict, Worker, WorkerState, next,
 };
 
-/// A return has one, a report three.
-const EVENTS_PER_REQUEST: usize = 2;
+/// A return has one, a report three. Many entries have only reports.
+const EVENTS_PER_REQUEST: usize = 3;
 
 /// One entry being applied.
 pub(super) struct Entry<'a> {
