@@ -315,7 +315,7 @@ const SERVER: [&str; 31] = [
     "steady",
     "ticks",
     "raft_runtime",
-    "propose",
+    "ring",
     "transport",
     "raft",
     "backups",
