@@ -81,7 +81,7 @@ def outcome(call, *args, **options):
         ("echo $PWD; echo e >&2; exit 127", {"cwd": Path("/usr"), "shell": True}),
         ("kill -9 $$", {"cwd": "/usr", "shell": True}),
         (
-            "env | grep a.b",
+            "env | grep -F a.b",
             {"cwd": "/usr", "shell": True, "executable": "/bin/bash", "env": {"a.b": "1 2", "PATH": "/usr/bin:/bin"}},
         ),
         (["none"], {"cwd": "/usr", "env": {"a.b": "1"}}),
