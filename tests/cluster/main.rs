@@ -3,7 +3,6 @@
 //! ```text
 //!   a test ── cluster.rs ──┬─ shape.rs    what it is made of, and its configuration files
 //!                          ├─ permit.rs   so many clusters at once as the machine bears, over all test processes
-//!                          ├─ ports.rs    a block of ports, held for the cluster's life
 //!                          ├─ program.rs  the executable with failpoints
 //!                          ├─ links.rs    proxies between the replicas, where a test cuts them off
 //!                          └─ process.rs  one process: configuration, log, failpoints with gate and marks, signals

@@ -1,6 +1,6 @@
 //! A follower's stream to its leader, which carries the commands of all its callers.
 //!
-//! Never here: who leads; what a failure means (`forward`); the leader's end (`proposed`).
+//! Never here: who leads; what a failure means (`propose`); the leader's end (`proposed`).
 
 use std::convert::Infallible;
 use std::time::Duration;
