@@ -168,13 +168,27 @@ async fn send(execution: &Execution, places: &Places) -> Result<bool, Failure> {
         }
         sender.finish()
     });
-    let mut received = pin!(follow(execution, &words, async |_| true));
-    let (is_whole, is_received) = tokio::select! {
-        // Before its input has ended: then it has failed.
-        received = &mut received => (false, received?),
-        fed = feed(execution, read, reading) => (fed?.1 == 0, received.await?),
-    };
-    words.end(!is_whole || !is_received).map(|()| true)
+    let sent = delivered(feed(execution, read, reading), follow(execution, &words, async |_| true)).await?;
+    words.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
+}
+
+/// What was fed to the worker; none if the worker's side has failed.
+///
+/// Either may end first: the worker's side ends with the last part, and its exit can overtake the answer to the call that brought
+/// that part.
+async fn delivered<T>(
+    fed: impl Future<Output = Result<T, Failure>>,
+    is_received: impl Future<Output = Result<bool, Failure>>,
+) -> Result<Option<T>, Failure> {
+    let (mut fed, mut is_received) = (pin!(fed), pin!(is_received));
+    tokio::select! {
+        biased;
+        is_received = &mut is_received => if is_received? { fed.await.map(Some) } else { Ok(None) },
+        fed = &mut fed => {
+            let fed = fed?;
+            Ok(is_received.await?.then_some(fed))
+        }
+    }
 }
 
 /// Writes the pieces to the worker, and says what the thread has done.
@@ -265,4 +279,22 @@ async fn follow(
         }
     }
     Err(Failure::other("the copy ended without an exit status"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_copy_has_arrived_whichever_side_ends_first() {
+        async fn later<T>(value: T) -> Result<T, Failure> {
+            tokio::task::yield_now().await;
+            Ok(value)
+        }
+        assert_eq!(delivered(later(7), future::ok(true)).await.unwrap(), Some(7));
+        assert_eq!(delivered(future::ok(7), later(true)).await.unwrap(), Some(7));
+        assert_eq!(delivered(future::ok(7), later(false)).await.unwrap(), None);
+        // Input that never ends keeps nobody from learning of a failure.
+        assert_eq!(delivered::<u8>(future::pending(), later(false)).await.unwrap(), None);
+    }
 }

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
@@ -24,7 +23,7 @@ use tokio::sync::mpsc;
 
 use super::pieces::{Pieces, Taker};
 use super::words::Words;
-use super::{Attempt, CALLS, end_of, failure, feed, follow, in_thread, new_id};
+use super::{Attempt, CALLS, delivered, end_of, failure, feed, follow, in_thread, new_id};
 use crate::cells::{self, size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
@@ -213,20 +212,12 @@ async fn send(
     let sending = in_thread(None, &words, move |report| {
         project::send(source, (Taker::new(answered), Pieces(pieces)), (&progress, planned), report)
     });
-    let mut received = pin!(follow(execution, &words, async move |data| {
+    let received = follow(execution, &words, async move |data| {
         // A thread that takes nothing more has said all, or fails.
         let _ = answers.send(data).await;
         true
-    }));
-    let mut fed = pin!(feed(execution, read, sending));
-    let sent = tokio::select! {
-        biased;
-        is_received = &mut received => if is_received? { Some(fed.await?.0) } else { None },
-        fed = &mut fed => {
-            let (sent, _) = fed?;
-            received.await?.then_some(sent)
-        }
-    };
+    });
+    let sent = delivered(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
     words.end(sent.is_none()).map(|()| sent)
 }
 
