@@ -139,6 +139,13 @@ const KINDS: &[(&str, &str, &str)] = &[
         "1\n",
         "x: there are two of this name",
     ),
+    // Files of the kernel, whose size says nothing.
+    (
+        "for file in /proc/version /sys/devices/system/cpu/possible; do remuda cp :$file got; cmp got $file; \
+         remuda cp $file :got; on \"cmp got $file\"; done; on 'rm got'; rm got",
+        "",
+        "",
+    ),
     // Nothing is not the working folder.
     ("remuda cp '' :; on 'ls -A'", "", "no file or folder"),
 ];

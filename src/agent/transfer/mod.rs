@@ -47,6 +47,8 @@ mod limits {
     pub(super) const DATA: usize = 250 << 10;
     /// Bytes of a part that is read: content as the protocol permits it, and a little more.
     pub(super) const PART: usize = (1 << 20) + (64 << 10);
+    /// Bytes of the largest page of memory: the size that files in `/sys` claim.
+    pub(super) const PAGE: u64 = 64 << 10;
     /// Letters of a path in a message; of a longer one its two ends.
     pub(super) const SHOWN: usize = 200;
     /// What a pipe to or from the helper holds, so that the two sides seldom wait for each other.

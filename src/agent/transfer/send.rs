@@ -82,10 +82,15 @@ impl<'a, W: Write> Sender<'a, W> {
     ///
     /// # Errors
     /// The stream takes nothing more.
-    pub fn stream(&mut self, path: &Path, name: OsString, mut from: impl Read) -> io::Result<()> {
+    pub fn stream(&mut self, path: &Path, name: OsString, from: impl Read) -> io::Result<()> {
         let begin =
             CopiedFile { name: name.into_vec(), kind: FileKind::File.into(), mode: 0o644, ..Default::default() };
         self.add(Part::Begin(begin))?;
+        self.all_of(path, from)
+    }
+
+    /// Sends the content of a file that has no size, and its end.
+    fn all_of(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
         let mut offset = 0;
         loop {
             let mut data = vec![0; limits::DATA];
@@ -253,6 +258,9 @@ impl<'a, W: Write> Sender<'a, W> {
             Err(error) => return self.failed(path, &words(&error)),
         };
         self.begin(name, FileKind::File, &found, Vec::new())?;
+        if is_generated(&file, &found) {
+            return self.all_of(path, file);
+        }
         match self.content(&file, &found)? {
             Ok(size) => {
                 let now = file.metadata().ok();
@@ -303,6 +311,12 @@ impl<'a, W: Write> Sender<'a, W> {
         }
         Ok(Ok(size))
     }
+}
+
+/// Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`. Its size is then 0 or a page, whatever it has.
+fn is_generated(file: &File, found: &Metadata) -> bool {
+    let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
+    found.blocks() == 0 && found.len() <= limits::PAGE && has_no_blocks()
 }
 
 /// Where the next content of a file begins and ends; none if only a hole follows.

@@ -24,6 +24,8 @@ from remuda.agent.v1 import copy_pb2
 PIECE = 512 << 10
 DATA = 250 << 10
 PART = (1 << 20) + (64 << 10)
+# The largest page of memory: the size that files in `/sys` claim.
+PAGE = 64 << 10
 # Of a number's bytes all but the last one have this bit.
 MORE = 0x80
 # Links that are followed one after another, as by the kernel.
@@ -156,6 +158,9 @@ class Sender:
         with path.open("rb", buffering=0) as file:
             found = os.fstat(file.fileno())
             self._begin(name, copy_pb2.FILE_KIND_FILE, found)
+            if _is_generated(file.fileno(), found):
+                self._all_of(path, file)
+                return
             try:
                 # One that grows is sent as long as it was.
                 size = self._content(file, found)
@@ -187,11 +192,25 @@ class Sender:
         with path.open("rb", buffering=0) as file:
             begin = copy_pb2.CopiedFile(name=os.fsencode(name), kind=copy_pb2.FILE_KIND_FILE, mode=0o644)
             self._add(copy_pb2.CopyPart(begin=begin))
-            offset = 0
+            self._all_of(path, file)
+
+    def _all_of(self, path: Path, file: BinaryIO) -> None:
+        """Send the content of a file that has no size, and its end."""
+        offset = 0
+        try:
             while data := file.read(DATA):
                 self._data(offset, data)
                 offset += len(data)
-            self._end(offset)
+        except OSError as failed:
+            self._report.fail(path, failed)
+            self._end(cut=True)
+            return
+        self._end(offset)
+
+
+def _is_generated(file: int, found: os.stat_result) -> bool:
+    """Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`, so that its size says nothing."""
+    return found.st_blocks == 0 and found.st_size <= PAGE and os.fstatvfs(file).f_blocks == 0
 
 
 def _pieces(file: int, found: os.stat_result) -> Iterator[tuple[int, int]]:

@@ -2,6 +2,7 @@
 
 import io
 import os
+from pathlib import Path
 
 import pytest
 
@@ -59,6 +60,13 @@ def test_a_slash_at_the_end_means_a_folder(tmp_path):
         (tmp_path / name).write_text(name)
         copy(tmp_path / name, f"{tmp_path}/reports/")
     assert sorted(path.name for path in (tmp_path / "reports").iterdir()) == ["a.xml", "b.xml"]
+
+
+@pytest.mark.parametrize("file", ["/proc/version", "/sys/devices/system/cpu/possible"])
+def test_a_file_of_the_kernel_has_more_or_less_than_its_size_says(file, tmp_path, caplog):
+    copy(file, tmp_path / "copy")
+    assert (tmp_path / "copy").read_bytes() == Path(file).read_bytes()
+    assert not caplog.records
 
 
 def test_links_and_pipes_are_written_through(tmp_path):
