@@ -95,6 +95,7 @@ async fn make(client: &Client, request: CreateAccountRequest, token: &AccessToke
 /// Makes an account whose token is in a file. If the file has a token of that account already, that is the one: so the command
 /// can be repeated.
 pub(crate) async fn make_with_file(client: &Client, request: CreateAccountRequest, path: &Path) -> Result<(), Failure> {
+    let path = &whole_file::place_of(path)?;
     let is_new = !path.exists();
     let token = if is_new {
         let token = AccessToken::new(request.name.as_str().into(), rand::random());

@@ -28,7 +28,7 @@ use crate::output::{self, Format};
 use crate::recover::{first_replica, report_successor};
 use crate::scratch::{ScratchFolder, remove_left};
 use crate::signals::Signals;
-use crate::{interruptible, streams};
+use crate::{interruptible, streams, whole_file};
 
 mod folder;
 
@@ -36,6 +36,8 @@ use folder::PARTIAL;
 
 /// How the name of an unpacked copy begins.
 const COPY: &str = ".remuda-check-";
+/// Letters of a backup's name that its unfinished file has too: with what follows them they fit into a name of 255 bytes.
+const NAMED: usize = 60;
 /// For an interrupted check to end.
 const LET_GO: Duration = Duration::from_secs(1);
 
@@ -60,15 +62,13 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
         return receive(context, |data| streams::write(data).map_err(cut_off)).await;
     }
     let bad = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
-    let name = path.file_name().ok_or_else(|| Failure::usage(format!("{} is no file", path.display())))?;
-    // The new file would take its place: of `/dev/null`, too.
-    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        return Err(Failure::usage(format!("{} is no ordinary file; `-` is standard output", path.display())));
-    }
-    let folder = folder_of(path);
-    remove_left(folder, |found| is_partial(&name.to_string_lossy(), found));
+    let place = whole_file::place_of(path)?;
+    let name = place.file_name().ok_or_else(|| Failure::usage(format!("{} is no file", path.display())))?;
+    let name: String = name.to_string_lossy().chars().take(NAMED).collect();
+    let folder = folder_of(&place);
+    remove_left(folder, |found| is_partial(&name, found));
     // It is removed unless it gets its name.
-    let partial = tempfile::Builder::new().prefix(name).suffix(PARTIAL).tempfile_in(folder);
+    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL).tempfile_in(folder);
     let mut partial = partial.map_err(|error| bad(&error))?;
     // Says that it is in use. Some file systems have no locks.
     let _ = partial.as_file().try_lock();
@@ -78,7 +78,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
     let partial = partial.into_temp_path();
     let (archive, length) = open(&partial)?;
     let manifest = archive.unpack(None).map_err(|error| bad(&error))?;
-    partial.persist(path).map_err(|error| bad(&error.error))?;
+    partial.persist(&place).map_err(|error| bad(&error.error))?;
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| bad(&error))?;
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {

@@ -95,7 +95,7 @@ fn file_of(worker: &WorkerId) -> String {
 pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
     let folder = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
-        Some(path) => folder_of(path).to_owned(),
+        Some(path) => folder_of(&whole_file::place_of(path)?).to_owned(),
         None => folder()?,
     };
     let tried = make(&folder).and_then(|()| tempfile::NamedTempFile::new_in(&folder).map(drop));
@@ -114,7 +114,7 @@ fn make(folder: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
-        Some(path) => store(path, key, KEPT, Durability::Content)?,
+        Some(path) => store(&whole_file::place_of(path)?, key, KEPT, Durability::Content)?,
         None => return store_beside_others(&folder()?, key, KEPT, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
@@ -266,7 +266,9 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
     if files::is_stream(path) {
         return;
     }
-    for path in [path.to_owned(), path.with_extension(format!("{}.json", name_of(key)))] {
+    // A pipe or `/dev/stdin` is not ours to remove.
+    let Ok(path) = whole_file::place_of(path) else { return };
+    for path in [path.clone(), path.with_extension(format!("{}.json", name_of(key)))] {
         if read(&path).is_ok_and(|found| found.secret == key.secret) && remember(&path, key).is_none() {
             remove(&path);
         }

@@ -7,11 +7,28 @@
 //!
 //! Never here: what the files mean.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability};
+use remuda_daemon::files;
 
 use crate::failure::Failure;
+
+/// The file that a user means by a path that is to be written: the one behind its links.
+///
+/// # Errors
+/// Something is there that a file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
+pub(crate) fn place_of(path: &Path) -> Result<PathBuf, Failure> {
+    let name = path.display();
+    let place = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
+    match (place, fs::metadata(path)) {
+        (_, Ok(found)) if found.is_dir() => Err(Failure::usage(format!("{name} is a folder: name a file in it"))),
+        (Some(place), Ok(found)) if found.is_file() => Ok(place),
+        (Some(place), Err(_)) => Ok(place),
+        _ => Err(Failure::usage(format!("{name} is no ordinary file; `-` is standard output"))),
+    }
+}
 
 /// Writes a file with these permissions, less the umask.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
@@ -23,7 +40,7 @@ pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> R
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, Permissions};
+    use std::fs::Permissions;
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

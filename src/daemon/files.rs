@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,6 +15,11 @@ use crate::atomic_file::folder_of;
 
 /// Settings, pools and leases are text that people write; what is longer is another file.
 const BYTES_MAX: u64 = 16 << 20;
+
+/// Links that are followed one after another, as by the kernel.
+const LINKS: usize = 40;
+/// The mode bits of a folder such as `/tmp`: everybody may write to it, and remove only what is theirs.
+const SHARED: u32 = 0o1002;
 
 /// Standard input was read, and gives nothing a second time.
 static IS_READ: AtomicBool = AtomicBool::new(false);
@@ -39,6 +44,31 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
         }
         _ => Ok(path.to_owned()),
     }
+}
+
+/// Where a path leads, whether anything is there or not; none where it is an open file, as behind `/dev/stdout`. Whoever replaces a
+/// file must replace this one, or the link would be lost and the file behind it stay old.
+///
+/// # Errors
+/// The links go round in a circle. Or another user has put one into a folder such as `/tmp`: the kernel follows no such link either.
+pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
+    let mut path = path.to_owned();
+    for _ in 0..LINKS {
+        let Some(link) = fs::symlink_metadata(&path).ok().filter(fs::Metadata::is_symlink) else {
+            return Ok(Some(path));
+        };
+        let folder = fs::canonicalize(folder_of(&path))?;
+        if folder.starts_with("/proc") {
+            return Ok(None);
+        }
+        let above = fs::metadata(&folder)?;
+        if above.mode() & SHARED == SHARED && ![rustix::process::geteuid().as_raw(), above.uid()].contains(&link.uid())
+        {
+            return Err(io::Error::other("is another user's link in a folder that everybody may write to"));
+        }
+        path = folder.join(fs::read_link(&path)?);
+    }
+    Err(io::Error::other("is a link that leads to itself"))
 }
 
 /// Whether `path` means standard input, or standard output where something is written.
@@ -110,6 +140,24 @@ mod tests {
             assert_eq!(located(plain), Ok(PathBuf::from(plain)));
         }
         assert!(located("~other/x").is_err_and(|why| why.contains("in full")));
+    }
+
+    #[test]
+    fn links_are_followed_but_not_those_of_others_in_a_shared_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| fs::canonicalize(folder.path()).unwrap().join(name);
+        for (link, to) in [("first", "second"), ("second", "none"), ("circle", "circle"), ("out", "/proc/self/fd/1")] {
+            std::os::unix::fs::symlink(to, at(link)).unwrap();
+        }
+        assert_eq!(behind_links(&at("first")).unwrap(), Some(at("none")));
+        assert_eq!(behind_links(&at("out")).unwrap(), None);
+        assert!(behind_links(&at("circle")).is_err());
+        // Only root can give a link away.
+        if std::os::unix::fs::lchown(at("second"), Some(65_534), None).is_ok() && rustix::process::geteuid().is_root() {
+            assert!(behind_links(&at("first")).is_ok());
+            fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();
+            assert!(behind_links(&at("first")).is_err_and(|error| error.to_string().contains("another user's")));
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod leases;
 mod log_readers;
 mod machine;
 mod many_clients;
+mod named_files;
 mod orders;
 mod output;
 #[path = "../cluster/permit.rs"]

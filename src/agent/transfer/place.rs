@@ -19,13 +19,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::send::next_data;
-use super::{Report, Target, at, limits, other, shown, words};
-
-/// Links that are followed one after another, as by the kernel.
-const LINKS: usize = 40;
+use super::{Report, Target, at, limits, shown, words};
 
 /// What a target is.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,7 +57,7 @@ impl Place {
             Err(_) if is_folder => Ok(Self::NewFolder(path.components().collect())),
             _ if target.into_folder => Err(several(path)),
             Ok(found) if !found.is_file() => Ok(Self::Stream(path.clone())),
-            _ => Ok(match follow(path)? {
+            _ => Ok(match behind_links(path).map_err(|error| at(path, &error))? {
                 Some(path) => Self::Path(path),
                 None => Self::Stream(path.clone()),
             }),
@@ -69,21 +67,6 @@ impl Place {
 
 fn several(path: &Path) -> io::Error {
     io::Error::other(format!("{} is no folder, and there are several files", shown(path)))
-}
-
-/// Where a path leads; none where it is an open file, as behind `/dev/stdout`.
-fn follow(path: &Path) -> io::Result<Option<PathBuf>> {
-    let mut path = path.to_owned();
-    for _ in 0..LINKS {
-        let Ok(target) = fs::read_link(&path) else { return Ok(Some(path)) };
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let folder = fs::canonicalize(folder).map_err(|error| at(folder, &error))?;
-        if folder.starts_with("/proc") {
-            return Ok(None);
-        }
-        path = folder.join(target);
-    }
-    Err(other(&path, "is a link that leads to itself"))
 }
 
 enum Step {
@@ -186,7 +169,7 @@ impl<'a> Placer<'a> {
             old => old?,
         };
         if old.is_symlink() && !new.is_symlink() {
-            let real = follow(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
+            let real = behind_links(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
             if !self.reaches(&real) {
                 let real = shown(&real);
                 return Err(io::Error::other(format!("is a link to {real}: name that one to have it written")));

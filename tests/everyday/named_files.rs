@@ -1,0 +1,66 @@
+//! People name the files that commands write and read: backups, leases, tokens, certificates. They keep them behind links, save them
+//! on Windows, and put a secret where the name of its file belongs.
+
+use anyhow::Result;
+
+use crate::machine::Machine;
+
+/// `SECRET` stands for the access token and for each line of a key in what `hidden` passes on.
+const SECURE: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token; token=$(cat ~/dev/admin.token)
+hidden() { sed "s/$token/SECRET/; s/.*-----.*/SECRET/" | grep -v '^hint\|^reason'; }
+"#;
+
+/// A test that fails must not take the machine's own `/dev/stdout` away, so a link of its own stands for it.
+const WRITTEN: &[(&str, &str, &str)] = &[
+    (
+        "a backup behind a link",
+        "echo old > real; ln -s real latest; remuda backup save latest > /dev/null; [ -L latest ] && remuda backup check real | grep -c ^pools",
+        "1\n",
+    ),
+    (
+        "a backup to an open file",
+        "ln -s /proc/self/fd/1 stdout; remuda backup save stdout 2>&1 > saved | hidden; [ -L stdout ] && echo stays",
+        "error: stdout is no ordinary file; `-` is standard output\nstays\n",
+    ),
+    (
+        "a backup to a folder",
+        "mkdir d; remuda backup save d 2>&1 | hidden",
+        "error: d is a folder: name a file in it\n",
+    ),
+    ("a backup with the longest name", "remuda backup save $(printf 'b%.0s' {1..255}) | grep -c ^size", "1\n"),
+    (
+        "a lease behind a link",
+        "mkdir kept; ln -s kept/lease lease; remuda acquire --job j --wait 30s --lease-file lease > /dev/null; ls kept; \
+         remuda return --lease-file lease > /dev/null; ls kept; [ -L lease ] && echo stays",
+        "lease: lease\nlease\nstays\n",
+    ),
+    (
+        "a lease to a pipe",
+        "mkfifo pipe; remuda acquire --job j --lease-file pipe 2>&1 | hidden; [ -p pipe ] && echo stays",
+        "error: pipe is no ordinary file; `-` is standard output\nstays\n",
+    ),
+    (
+        "a lease from an open file",
+        "ln -s /proc/self/fd/0 stdin; remuda acquire --job j --wait 30s --lease-file - > lease; \
+         remuda return --lease-file stdin < lease 2>&1 | grep -c ^return; [ -L stdin ] && echo stays",
+        "1\nstays\n",
+    ),
+    (
+        "a token behind a link, and to a pipe",
+        "ln -s real token; remuda account create ann --role viewer --out token > /dev/null; [ -L token ] && grep -c remuda_ann real; \
+         timeout -s KILL 30 remuda account create bob --role viewer --out /proc/self/fd/1 2>&1 | hidden",
+        "1\nerror: /proc/self/fd/1 is no ordinary file; `-` is standard output\n",
+    ),
+];
+
+const READ: &[(&str, &str, &str)] = &[
+    // READ
+];
+
+#[test]
+fn files_are_the_ones_that_people_mean() -> Result<()> {
+    let machine = Machine::with_dev(&["--secure", "--workers", "1"])?;
+    let typed: Vec<_> =
+        WRITTEN.iter().chain(READ).map(|(name, lines, said)| (*name, format!("{SECURE}{lines}"), *said)).collect();
+    machine.shows(&typed.iter().map(|(name, lines, said)| (*name, lines.as_str(), *said)).collect::<Vec<_>>())
+}
