@@ -247,6 +247,10 @@ fn warn_of_readers(path: &Path) {
 fn read(path: &Path) -> Result<LeaseKey, Failure> {
     let bad = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
     let text = files::read(path).map_err(|e| match e.kind() {
+        // Its secret must not get into a message: that may go to a log.
+        _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
+            "a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input",
+        ),
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
         _ => bad(&e),
     })?;

@@ -40,6 +40,10 @@ impl Credentials {
 
     /// The token in a file.
     pub(crate) fn in_file(path: PathBuf) -> Result<Self, Error> {
+        // It must not get into a message: that may go to a log.
+        if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
+            return Err(Error::invalid("an access token stands where the name of its file belongs"));
+        }
         let present = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
         Ok(Self { file: Some(path), present: Mutex::new(present) })
     }
@@ -68,7 +72,11 @@ impl Credentials {
 }
 
 fn read(path: &Path) -> Result<Header, Box<dyn std::error::Error>> {
-    Ok(header(&AccessToken::parse(&std::fs::read_to_string(path)?)?))
+    let bytes = std::fs::read(path)?;
+    // PowerShell writes UTF-16, in which each letter of a token has a zero behind it.
+    let wide: Option<Vec<u8>> =
+        bytes.strip_prefix(b"\xff\xfe").map(|wide| wide.iter().copied().filter(|byte| *byte != 0).collect());
+    Ok(header(&AccessToken::parse(&String::from_utf8_lossy(&wide.unwrap_or(bytes)))?))
 }
 
 fn header(token: &AccessToken) -> Header {

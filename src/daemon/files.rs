@@ -84,7 +84,7 @@ pub fn name(path: &Path) -> Cow<'_, Path> {
 /// The text of a file, or of standard input.
 ///
 /// # Errors
-/// It cannot be read, is not UTF-8, or is longer than any text of a user. Standard input can be read once.
+/// It cannot be read, is neither UTF-8 nor marked as UTF-16, or is longer than any text of a user. Standard input can be read once.
 pub fn read(path: &Path) -> io::Result<String> {
     if !is_stream(path) {
         return read_all(std::fs::File::open(path)?);
@@ -96,10 +96,18 @@ pub fn read(path: &Path) -> io::Result<String> {
 }
 
 fn read_all(from: impl Read) -> io::Result<String> {
-    let mut text = String::new();
-    from.take(BYTES_MAX + 1).read_to_string(&mut text)?;
-    let fits = text.len() as u64 <= BYTES_MAX;
-    if fits { Ok(text) } else { Err(io::Error::other(format!("is longer than {} MiB", BYTES_MAX >> 20))) }
+    let mut bytes = Vec::new();
+    if from.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+        return Err(io::Error::other(format!("is longer than {} MiB", BYTES_MAX >> 20)));
+    }
+    // PowerShell writes UTF-16.
+    let text = match bytes.strip_prefix(b"\xff\xfe").map(<[u8]>::as_chunks) {
+        Some((units, [])) => {
+            String::from_utf16(&units.iter().copied().map(u16::from_le_bytes).collect::<Vec<_>>()).ok()
+        }
+        _ => String::from_utf8(bytes).ok(),
+    };
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is no text in UTF-8"))
 }
 
 /// Makes a folder that nobody but its owner may enter, each part synced in the folder above: what is kept in it must not go with

@@ -33,6 +33,10 @@ impl Content {
     /// # Errors
     /// It cannot be read, or is too large.
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
+        // It must not get into a message: that may go to a log.
+        if forms::is_pem(path.as_os_str().as_encoded_bytes()) {
+            return Err(TlsError("a certificate or key stands where the name of its file belongs".to_owned()));
+        }
         let bad = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
         let mut bytes = Vec::new();
         let file = std::fs::File::open(path).map_err(|error| bad(&error))?;

@@ -4,6 +4,14 @@
 
 use std::path::Path;
 
+/// `-----BEGIN`, as Kubernetes shows secrets.
+const BEGIN_IN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
+
+/// Whether this is PEM, as it is or in base64.
+pub(crate) fn is_pem(bytes: &[u8]) -> bool {
+    [&b"-----BEGIN "[..], BEGIN_IN_BASE64].iter().any(|begin| bytes.windows(begin.len()).any(|part| part == *begin))
+}
+
 /// Why a file has none of what is `wanted`, a certificate or a private key. `labels` are those of its sections.
 pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
     let (file, is_key) = (path.display(), wanted.ends_with("key"));
@@ -34,8 +42,7 @@ fn no_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wanted: &str
             "it is a keystore of Java: `keytool -importkeystore -srckeystore {file} -destkeystore NEW.p12 -deststoretype \
              pkcs12` makes PKCS#12 of it, and `openssl pkcs12 -in NEW.p12 -nodes -out NEW` makes PEM of that"
         ),
-        // `-----BEGIN`, as Kubernetes shows secrets.
-        _ if bytes.trim_ascii().starts_with(b"LS0tLS1CRUdJTi") => {
+        _ if bytes.trim_ascii().starts_with(BEGIN_IN_BASE64) => {
             format!("it is PEM in base64: `base64 -d {file}` prints the PEM")
         }
         _ => format!("it has no {wanted} in the form of PEM"),

@@ -45,12 +45,15 @@ impl AccessToken {
         Self::new(AccountId::of_agent(&AgentId::from(agent)), key)
     }
 
-    /// The token in a text; white space around it does not count.
+    /// The token in a text. What is around it does not count: white space, a byte order mark, and quotes, which are part of a
+    /// variable where `docker run --env-file` sets it.
     ///
     /// # Errors
     /// Where there is none.
     pub fn parse(text: &str) -> Result<Self, MalformedToken> {
-        let parts = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.rsplit_once('_'));
+        let text =
+            text.trim_matches(|letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '"' | '\''));
+        let parts = text.strip_prefix(PREFIX).and_then(|rest| rest.rsplit_once('_'));
         let (account, digits) = parts.ok_or(MalformedToken)?;
         let account = name::account(account).map_err(|_| MalformedToken)?;
         Ok(Self { account, secret: bytes_of(digits).ok_or(MalformedToken)? })
@@ -61,7 +64,9 @@ impl AccessToken {
     /// # Errors
     /// Where it begins like one of ours, and is none.
     pub fn from_header(value: &[u8]) -> Result<Option<Self>, MalformedToken> {
-        let token = std::str::from_utf8(value).ok().and_then(|value| value.strip_prefix(SCHEME));
+        let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_at_checked(SCHEME.len()));
+        // HTTP lets a scheme be written in any case.
+        let token = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token);
         match token.filter(|token| token.starts_with(PREFIX)) {
             Some(token) => Self::parse(token).map(Some),
             None => Ok(None),
@@ -123,6 +128,7 @@ mod tests {
             let text = token.text();
             assert_eq!(AccessToken::parse(&format!(" {text}\n")), Ok(token.clone()));
             assert_eq!(AccessToken::from_header(token.header().as_bytes()), Ok(Some(token.clone())));
+            assert_eq!(AccessToken::from_header(format!("bearer {text}").as_bytes()), Ok(Some(token.clone())));
             for wrong in
                 [&text[1..], &text[..text.len() - 1], &format!("{text}0"), &text.replace("_0", "_g"), "remuda_"]
             {

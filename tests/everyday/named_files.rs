@@ -54,7 +54,37 @@ const WRITTEN: &[(&str, &str, &str)] = &[
 ];
 
 const READ: &[(&str, &str, &str)] = &[
-    // READ
+    (
+        "tokens from Windows, and from `docker run --env-file`",
+        r#"printf '\xef\xbb\xbf%s\r\n' $token > marked; echo $token | iconv -t UTF-16 > wide
+        for file in marked wide; do remuda --token-file $file pool list | grep -c default; done
+        remuda --token-file - pool list < wide | grep -c default; REMUDA_TOKEN_FILE= REMUDA_TOKEN="\"$token\"" remuda pool list | grep -c default"#,
+        "1\n1\n1\n1\n",
+    ),
+    (
+        "pools from PowerShell",
+        r#"printf '[[pool]]\r\nname = "wide"\r\n' | iconv -t UTF-16 > pools.toml; remuda pool apply -f pools.toml > /dev/null
+        remuda pool list | grep -c ^wide"#,
+        "1\n",
+    ),
+    (
+        "a token for its file",
+        "REMUDA_TOKEN_FILE=$token remuda pool list 2>&1 | hidden",
+        "error: an access token stands where the name of its file belongs\n",
+    ),
+    (
+        "a key for its file",
+        r#"cd ~/dev/certs; for key in "$(cat replica.key)" "$(base64 -w0 replica.key)"; do REMUDA_SERVER__TLS__KEY=$key remuda server \
+        --set data_dir=$OLDPWD/data --set cluster=1=127.0.0.1:7401,7400 --set tls.cert=replica.pem --set tls.ca=ca.pem 2>&1 | grep -v ' INFO ' | hidden; done"#,
+        "error: {}a certificate or key stands where the name of its file belongs\n\
+         error: {}a certificate or key stands where the name of its file belongs\n",
+    ),
+    (
+        "a lease for its file",
+        r#"lease=$(remuda acquire --pool default --job j --wait 30s --lease-file -); REMUDA_LEASE=$lease remuda renew 2>&1 | hidden
+        remuda return --lease-file - <<< $lease > /dev/null"#,
+        "error: a lease stands where the name of its file belongs; `--lease-file -` reads it from standard input\n",
+    ),
 ];
 
 #[test]

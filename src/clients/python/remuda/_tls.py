@@ -4,6 +4,8 @@ gRPC does not say why it made no connection. So where one fails, the other side 
 """
 
 import asyncio
+import base64
+import codecs
 import hashlib
 import os
 import re
@@ -18,7 +20,13 @@ from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 # Seconds for an agent to show its certificate, and for the question why there is no connection: others wait to be tried.
 SHOW = 2.0
 ASK = 0.5
-CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
+CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
+
+
+def read_text(path: Path) -> str:
+    """Read a file with certificates or a token. PowerShell writes UTF-16."""
+    data = path.read_bytes()
+    return data.decode("utf-16" if data.startswith(codecs.BOM_UTF16_LE) else "utf-8", "replace")
 
 
 class Trust:
@@ -32,6 +40,8 @@ class Trust:
         try:
             self._read()
         except (OSError, ValueError) as failed:
+            if "-----BEGIN " in str(path):
+                raise invalid("a certificate or key stands where the name of its file belongs") from None
             message = f"cannot use the CA in {self._path}: {failed}"
             raise invalid(message) from None
 
@@ -47,7 +57,9 @@ class Trust:
         seen = (found.st_mtime_ns, found.st_size)
         if seen == self._seen:
             return
-        roots = b"\n".join(CERTIFICATE.findall(self._path.read_bytes()))
+        # Written anew, since OpenSSL takes none that is indented, as in a copy from YAML.
+        certificates = map(base64.b64decode, CERTIFICATE.findall(read_text(self._path)))
+        roots = "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()
         if not roots:
             message = "it has no certificate in the form of PEM"
             raise ValueError(message)

@@ -10,6 +10,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from remuda._tls import read_text
 from remuda.errors import Error, invalid
 
 FORM = re.compile(r"remuda_[a-z0-9/._-]+_[0-9a-fA-F]{64}")
@@ -43,16 +44,21 @@ class Token:
 
     def _read(self) -> str:
         try:
-            return _checked(Path(self._file or "").read_text(), str(self._file))
-        except (OSError, UnicodeDecodeError) as failed:
+            return _checked(read_text(Path(self._file or "")), str(self._file))
+        except OSError as failed:
+            # It must not get into a message: that may go to a log.
+            if FORM.search(str(self._file)):
+                raise invalid("an access token stands where the name of its file belongs") from None
             raise invalid(f"{self._file}: {failed}") from None
 
 
 def _checked(text: str, where: str) -> str:
-    if not FORM.fullmatch(text.strip()):
+    # Quotes are part of a variable where `docker run --env-file` sets it.
+    text = text.strip().strip("\ufeff\"'")
+    if not FORM.fullmatch(text):
         message = f"{where} is no access token: one has the form remuda_NAME_ and 64 hexadecimal digits"
         raise invalid(message)
-    return text.strip()
+    return text
 
 
 def is_private(endpoint: str) -> bool:

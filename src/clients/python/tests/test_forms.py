@@ -86,6 +86,16 @@ def test_what_is_no_token_is_refused_and_not_repeated(bad, tmp_path):
         assert bad == "x" or bad not in str(failed.value)
 
 
+def test_a_token_is_taken_as_people_keep_it_and_not_for_the_name_of_a_file(tmp_path):
+    text, file = f"remuda_ci_{'7' * 64}", tmp_path / "token"
+    for encoding in ("utf-8-sig", "utf-16"):
+        file.write_bytes(f"{text}\r\n".encode(encoding))
+        assert Token(file=file).metadata == Token(f'"{text}"').metadata == (("authorization", f"Bearer {text}"),)
+    with pytest.raises(remuda.Error, match="where the name of its file belongs") as failed:
+        Token(file=text)
+    assert text not in str(failed.value)
+
+
 def test_every_class_has_reasons_that_exist():
     documented = (ROOT / "docs/reference/errors.md").read_text()
     assert [reason for reason in errors.CLASSES if f"| `{reason}` |" not in documented] == []

@@ -39,6 +39,12 @@ def use(endpoints, cluster, folder):
         client.workers()
     with remuda.connect(endpoints, ca=ca) as client, pytest.raises(remuda.Error, match="TOKEN_NEEDED"):
         client.workers()
+    indented = "".join(f"    {line}\r\n" for line in ca.read_text().splitlines())
+    (folder / "saved.pem").write_bytes(indented.encode("utf-16"))
+    with remuda.connect(endpoints, ca=folder / "saved.pem", token_file=token) as client:
+        assert client.workers()
+    with pytest.raises(remuda.Error, match=r"^a certificate or key stands where"):
+        remuda.connect(endpoints, ca=ca.read_text())
     other = folder / "certs"
     subprocess.run(
         [os.environ["REMUDA_TEST_EXECUTABLE"], "cert", "ca", "--dir", other], check=True, capture_output=True
