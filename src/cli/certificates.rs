@@ -82,11 +82,13 @@ pub(crate) fn ca(folder: &Path) -> Result<Files, Failure> {
 }
 
 fn replica(args: &CertReplicaArgs) -> Result<Files, Failure> {
-    let (folder, name) = (&args.folder.dir, &args.hosts[0]);
+    // `dig` and zone files end a name with a dot. With it in a certificate, no client would accept that.
+    let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
+    let (folder, name) = (&args.folder.dir, &hosts[0]);
     if name == "ca" {
         return Err(Failure::usage("the files of host `ca` would replace those of the CA: name another host first"));
     }
-    let files = signed(folder, name, &args.hosts, &args.peer_name)?;
+    let files = signed(folder, name, &hosts, &args.peer_name)?;
     let [own, ca] = [&files.cert, &Files::at(folder, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use tonic::transport::Uri;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
@@ -214,7 +215,10 @@ impl Error {
     #[must_use]
     pub(crate) fn on_the_way_to(mut self, url: &str) -> Self {
         if !self.0.said {
-            self.0.message = format!("{url}: {}", self.0.message);
+            let has_no_port = url.starts_with("http://") && url.parse::<Uri>().is_ok_and(|uri| uri.port().is_none());
+            let port =
+                if has_no_port { " (port 80, since it names none; that of replicas is 7400 by default)" } else { "" };
+            self.0.message = format!("{url}{port}: {}", self.0.message);
         }
         self
     }
@@ -322,6 +326,13 @@ mod tests {
     use tonic_types::ErrorDetails;
 
     use super::*;
+
+    #[test]
+    fn an_endpoint_without_a_port_is_said_to_have_none() {
+        let said = |url| Error::from_status(&Status::unavailable("refused")).on_the_way_to(url).message().to_owned();
+        assert!(said("http://r1").starts_with("http://r1 (port 80, since it names none"), "{}", said("http://r1"));
+        assert_eq!(said("http://r1:7400"), "http://r1:7400: refused");
+    }
 
     #[test]
     fn a_reason_of_the_domain_is_taken_with_its_facts() {

@@ -11,8 +11,13 @@ const MADE: &str = "remuda cert ca --dir c; remuda cert replica r --dir c; remud
 const FILES: &str = "set -e; cd $(mktemp -d -p .); cp -r ../c ../new .; cp c/r.pem x.pem; cp c/r.key x.key";
 
 /// What makes `x.pem` or `x.key`, and what `remuda cert show` says of it; nothing where it can be used.
-const FORMS: [(&str, &str); 26] = [
+const FORMS: [(&str, &str); 27] = [
     ("true", ""),
+    // A name as `dig` prints it.
+    (
+        "remuda cert replica r.example. --dir c; openssl verify -CAfile c/ca.pem -verify_hostname r.example c/r.example.pem",
+        "",
+    ),
     ("sed -i 's/$/\\r/' x.pem x.key", ""),
     ("sed -i '1s/^/\\xef\\xbb\\xbf/' x.pem x.key", ""),
     ("iconv -t UTF-16 c/r.pem > x.pem", ""),

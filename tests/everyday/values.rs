@@ -37,6 +37,7 @@ fn a_value_that_does_not_fit_is_refused_with_its_limit() -> Result<()> {
         ("pool create ci --set max_uses=99999999999999999999".to_owned(), "18446744073709551615"),
         ("pool create ci --set priority_max=4294967296".to_owned(), "4294967295"),
         ("acquire --pool ci --job j --priority 4294967296".to_owned(), "4294967295"),
+        ("run --pool ci --priority -5 -- true".to_owned(), "from 0 to"),
         ("cluster transfer --to 99999999999999999999".to_owned(), "18446744073709551615"),
         ("events --since 99999999999999999999".to_owned(), "18446744073709551615"),
         ("server --set raft.heartbeat_ms=99999999999999999999".to_owned(), "10000"),

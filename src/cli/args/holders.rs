@@ -37,7 +37,7 @@ pub(crate) struct WantedArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority in the queue for a worker, higher first; capped at the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, MOST), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label of the job; repeatable. Label `job-key`, or the one that the pool's faults.job_key names, groups jobs that
     /// share caches, and are blocked together when they leave workers dirty. A project has one by default

@@ -180,7 +180,7 @@ pub(crate) struct RunnersArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority in the queue for a worker, higher first; capped at the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, u32::MAX.into()))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::whole::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label of all these jobs; repeatable. With `job-key` all of them share their caches
     #[arg(long, value_name = "KEY=VALUE")]
