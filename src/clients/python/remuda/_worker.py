@@ -212,7 +212,9 @@ class Worker:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the worker. Only the loss of the lease is an error, and only if there is no other."""
-        self._has_failed = self._has_failed or raised is not None
+        # A program that ends well has not failed, nor has a generator whose reader has enough.
+        is_well = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
+        self._has_failed = self._has_failed or not is_well
         try:
             await self.give_back()
         except Error as failed:

@@ -3,10 +3,12 @@
 A client is used in one event loop at a time, and a worker in the one in which it was leased.
 """
 
+import math
 import os
 import time
 import uuid
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from datetime import timedelta
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar
@@ -22,7 +24,7 @@ from remuda._process import Process
 from remuda._reach import exchange_silent, return_unused
 from remuda._token import Token
 from remuda._worker import Worker, Workers
-from remuda.errors import Error
+from remuda.errors import Error, invalid
 from remuda.v1 import lease_pb2, worker_pb2
 from remuda.v1.event_pb2 import WatchEventsRequest
 
@@ -121,9 +123,9 @@ class Client:
         self,
         pool: str = "default",
         *,
-        wait: float = 0,
+        wait: float | timedelta = 0,
         selector: str = "",
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
         priority: int = 0,
@@ -133,9 +135,10 @@ class Client:
         `wait` is how many seconds to wait for a free worker, at most a day; by default the call fails at once with
         `NoAvailableWorker`. `selector` names labels that the worker must have, as in `os=linux,!gpu`; the pool `ci/w-1` stands
         for this very worker. `ttl` is how many seconds the lease lasts without renewal. `job` is an id of your choice.
+        Both times may be a `timedelta`.
         """
         request = self._request(pool, selector, ttl, job, job_labels, priority)
-        return (await self._lease(request, wait))[0]
+        return (await self._lease(request, _seconds("wait", wait)))[0]
 
     @_leasing
     async def lease_all(  # noqa: PLR0913
@@ -143,9 +146,9 @@ class Client:
         count: int,
         pool: str = "default",
         *,
-        wait: float = 0,
+        wait: float | timedelta = 0,
         selector: str = "",
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
         priority: int = 0,
@@ -156,13 +159,13 @@ class Client:
             return Workers()
         request = self._request(pool, selector, ttl, job, job_labels, priority)
         request.count = count
-        return Workers(await self._lease(request, wait))
+        return Workers(await self._lease(request, _seconds("wait", wait)))
 
     def _request(  # noqa: PLR0913, PLR0917
         self,
         pool: str,
         selector: str,
-        ttl: float | None,
+        ttl: float | timedelta | None,
         job: str | None,
         job_labels: Mapping[str, str] | None,
         priority: int,
@@ -176,7 +179,7 @@ class Client:
             holder=self._holder,
         )
         if ttl is not None:
-            request.ttl.FromNanoseconds(int(ttl * 1e9))
+            request.ttl.FromNanoseconds(int(_seconds("ttl", ttl) * 1e9))
         return request
 
     async def _lease(self, request: lease_pb2.AcquireWorkerRequest, wait: float) -> list[Worker]:
@@ -279,6 +282,19 @@ class Client:
 
 
 connect = Client
+
+
+def _seconds(name: str, given: float | timedelta) -> float:
+    """Check a time that a lease is asked with."""
+    if isinstance(given, timedelta):
+        return given.total_seconds()
+    try:
+        is_finite = math.isfinite(given)
+    except TypeError:
+        raise TypeError(f"`{name}` must be a number of seconds or a timedelta, not {given!r}") from None
+    if not is_finite:
+        raise invalid(f"`{name}` can be a day at most, not {given}")
+    return given
 
 
 def _source(name: str) -> str:

@@ -8,6 +8,7 @@ import subprocess
 import threading
 import time
 from contextlib import nullcontext
+from datetime import timedelta
 from pathlib import Path
 
 import grpc
@@ -53,6 +54,35 @@ def test_a_worker_is_returned_with_what_came_of_its_job():
     assert [lease_pb2.JobOutcome.Name(each.outcome)[12:] for each in returns] == ["SUCCESS", "FAILURE", "BROKEN"]
     assert (returns[0].worker, returns[0].epoch, returns[0].job_id) == (WORKER, 7, "good")
     assert replica.asked["RenewLeases"][0].renewals[0].secret == returns[0].secret
+
+
+def test_a_program_that_ends_well_and_a_generator_that_is_left_have_not_failed():
+    def workers():
+        with client.lease("ci") as worker:
+            yield worker
+
+    with Replica() as replica, remuda.connect(replica.endpoint) as client:
+        for status in (None, 0, 3, "why"):
+            with pytest.raises(SystemExit), client.lease("ci"):
+                raise SystemExit(status)
+        left = workers()
+        next(left)
+        left.close()
+    outcomes = [lease_pb2.JobOutcome.Name(each.outcome)[12:] for each in replica.asked["ReturnWorker"]]
+    assert outcomes == ["SUCCESS", "SUCCESS", "FAILURE", "FAILURE", "SUCCESS"]
+
+
+def test_times_are_seconds_or_a_timedelta():
+    with Replica() as replica, remuda.connect(replica.endpoint) as client:
+        client.lease("ci", wait=timedelta(minutes=5), ttl=timedelta(hours=1)).give_back()
+        with pytest.raises(remuda.Error, match="`wait` can be a day at most"):
+            client.lease("ci", wait=float("inf"))
+        for wrong in (None, "60"):
+            with pytest.raises(TypeError, match="`wait` must be a number of seconds"):
+                client.lease("ci", wait=wrong)
+    (asked,) = replica.asked["AcquireWorker"]
+    assert 200 < asked.wait.seconds <= 300
+    assert asked.ttl.seconds == 3600
 
 
 @pytest.fixture
