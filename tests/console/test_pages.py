@@ -124,6 +124,12 @@ def test_words_of_jobs_stay_words(cluster, console):
     job.wait(30)
 
 
+def test_an_address_that_was_cut_off_is_not_tried_for_ever(console):
+    console.go("#/workers/default/w-1%2")
+    assert "It is tried again" not in console.text()
+    assert "w-1%2" in console.text()
+
+
 def test_plain_text_is_not_called_encrypted(console):
     console.go("#/cluster")
     console.shows("Not encrypted")

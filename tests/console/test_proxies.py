@@ -1,7 +1,9 @@
 """The console behind proxies and beside other consoles, as companies have it."""
 
 import json
+from contextlib import closing
 
+from browser import Browser
 from proxy import Proxy
 
 # Lists come worker by worker, as if there were thousands.
@@ -102,7 +104,7 @@ def test_replicas_of_two_releases_behind_one_address(cluster, browser):
         tab.close()
 
 
-def test_two_clusters_on_one_machine(new_cluster, browser):
+def test_two_clusters_on_one_machine(new_cluster, browser, tmp_path):
     """Browsers send the cookies of a name to all its ports."""
     tabs = []
     for name in ("ann", "bob"):
@@ -118,9 +120,24 @@ def test_two_clusters_on_one_machine(new_cluster, browser):
         tabs.append(tab)
     for tab, name in zip(tabs, ("ann", "bob"), strict=True):
         tab.go("#/pools/-").shows(f"Sign out accounts/{name}")
+    # Any other page of this machine may leave a cookie.
+    tabs[1].run("document.cookie = 'name=Jürgen; Path=/'")
     # Whoever signs out there stays here.
     tabs[0].click("footer button", "Sign out")
     tabs[0].shows("With the access token of your account")
     tabs[1].go("#/cluster").shows("Sign out accounts/bob")
     for tab in tabs:
         tab.close()
+    a_browser_that_blocks_cookies_is_told_so(cluster, token, tmp_path / "blocking")
+
+
+def a_browser_that_blocks_cookies_is_told_so(cluster, token, profile):
+    (profile / "Default").mkdir(parents=True)
+    settings = {"profile": {"default_content_setting_values": {"cookies": 2}}}
+    (profile / "Default/Preferences").write_text(json.dumps(settings))
+    with closing(Browser("chromium", profile)) as browser:
+        tab = browser.tab(cluster.console).go("")
+        tab.click("main input[name=token]")
+        tab.type(token)
+        tab.click("main button", "Sign in")
+        tab.shows("This browser blocks cookies")

@@ -128,8 +128,9 @@ fn of_cluster(cluster: &str, headers: &HeaderMap) -> Option<HeaderValue> {
 fn named(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> {
     let find = |begin: &str| {
         let wanted = cookie_name(begin, cluster);
-        let cookies = headers.get_all(header::COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
-        let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        // One by one: those of other pages on the same host may have any bytes.
+        let cookies = headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
+        let mut pairs = cookies.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
         pairs.find_map(|(name, text)| personal(text).filter(|_| name == wanted))
     };
     // Any page on a neighbouring name could set one without TLS.

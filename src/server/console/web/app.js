@@ -64,9 +64,18 @@ function address() {
   return { name: name || first, rest, query: new URLSearchParams(asked) };
 }
 
+/** A part of an address. A `%` that was typed, or cut off from its digits, stands for itself. @param {string} part */
+function decoded(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part;
+  }
+}
+
 /** The page of this address. @param {ReturnType<typeof address>} at @returns {Promise<Page> | undefined} */
 function make({ name, rest, query }) {
-  const [first = "", second = "", third = ""] = rest.map(decodeURIComponent);
+  const [first = "", second = "", third = ""] = rest.map(decoded);
   /** @type {Record<string, () => Promise<Page>>} */
   const pages = {
     overview,

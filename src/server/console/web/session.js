@@ -6,8 +6,17 @@ import { anew } from "./live.js";
 /** Whether this was refused because nobody knows who asks. @param {unknown} problem */
 export const isUnknown = (problem) => problem instanceof Refused && problem.code === "unauthenticated";
 
+/** Whether the browser keeps cookies of this page. `navigator.cookieEnabled` does not tell of all ways to block them. */
+function keepsCookies() {
+  document.cookie = "remuda-trial=1; SameSite=Strict";
+  const isKept = document.cookie.includes("remuda-trial=1");
+  document.cookie = "remuda-trial=; SameSite=Strict; Max-Age=0";
+  return isKept;
+}
+
 /** Signs in, or out without a token, and begins anew as somebody else. @param {string} token */
 async function change(token) {
+  if (token && !keepsCookies()) throw new Error("This browser blocks cookies here. Allow them, to sign in.");
   await sign(token);
   anew();
   location.reload();
