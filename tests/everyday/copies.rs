@@ -146,6 +146,14 @@ const KINDS: &[(&str, &str, &str)] = &[
         "",
         "",
     ),
+    // A file needs its room once. Where nobody may mount, the disk is as large as it is.
+    (
+        "on 'mkdir d; head -c 4000000 /dev/urandom > d/big'; mkdir small; copy='remuda cp :d/. small && wc -c small/big'; \
+         if unshare -m true 2> /dev/null; then unshare -m sh -c \"mount -t tmpfs -o size=6m tmpfs small && $copy\"; else eval \"$copy\"; fi; \
+         on 'rm -r d'; rm -r small",
+        "4000000 small/big\n",
+        "",
+    ),
     // Nothing is not the working folder.
     ("remuda cp '' :; on 'ls -A'", "", "no file or folder"),
 ];
