@@ -127,7 +127,7 @@ def test_words_of_jobs_stay_words(cluster, console):
 def test_an_address_that_was_cut_off_is_not_tried_for_ever(console):
     console.go("#/workers/default/w-1%2")
     assert "It is tried again" not in console.text()
-    assert "w-1%2" in console.text()
+    assert "There is no such page" in console.text()
 
 
 def test_plain_text_is_not_called_encrypted(console):

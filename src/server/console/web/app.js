@@ -151,8 +151,13 @@ async function go() {
     if (isLogin(problem)) renewPage();
     const text = (problem instanceof Error ? problem.message : `${problem}`).replace(/\.?$/, ".");
     const isClosed = problem instanceof Refused && problem.code === "permission_denied";
-    next = isClosed ? closed(text, at) : blank("This page cannot be read", `${text} It is tried again.`);
-    if (mine === turn && !isClosed) retrying = setTimeout(go, RETRY_MS);
+    if (isClosed) next = closed(text, at);
+    else if (problem instanceof Refused && problem.reason === "INVALID_FIELD") {
+      next = blank("There is no such page", text);
+    } else {
+      next = blank("This page cannot be read", `${text} It is tried again.`);
+      if (mine === turn) retrying = setTimeout(go, RETRY_MS);
+    }
   }
   if (mine !== turn) return next.close?.();
   page.close?.();
