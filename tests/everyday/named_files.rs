@@ -25,7 +25,7 @@ const WRITTEN: &[(&str, &str, &str)] = &[
     (
         "a backup to a folder",
         "mkdir d; remuda backup save d 2>&1 | hidden",
-        "error: d is a folder: name a file in it\n",
+        "error: d is no ordinary file, but a folder: name a file in it\n",
     ),
     ("a backup with the longest name", "remuda backup save $(printf 'b%.0s' {1..255}) | grep -c ^size", "1\n"),
     (
