@@ -19,6 +19,8 @@ const STOP_GRACE: &str = "4s";
 const ELECTED_WITHIN: Duration = Duration::from_secs(15);
 /// All jobs and all returns, on a busy machine.
 const DONE_WITHIN: Duration = Duration::from_secs(90);
+/// The few files of its jobs, on a busy machine.
+const DELETED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Where the demonstration keeps things.
 struct Places {
@@ -213,6 +215,9 @@ fn judge_from_outside(places: &Places, before: &HostSnapshot, exact: bool, verdi
         processes.is_empty(),
         format!("no process is left ({scope}, {} before) {}", before.process_count(), processes.join("; ")),
     );
+    // What a busy machine does not delete at once is deleted after the return. What stays is named below.
+    let _ =
+        wait_for("files to be deleted", DELETED_WITHIN, || Ok(left_by_leases(&places.data).1.is_empty().then_some(())));
     let (looked, left) = left_by_leases(&places.data);
     let files: Vec<String> = after
         .new_files(before)

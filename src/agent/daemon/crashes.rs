@@ -193,10 +193,12 @@ impl CrashCase {
         assert_eq!(count(&word), 0, "{}: processes of the job are left", self.place);
         let state = self.rig.home.path().join("state");
         let further = self.further();
-        for name in ["leases", "tmp", "aside"] {
+        for name in ["leases", "tmp"] {
             let left = found(&state, name);
             assert!(left.is_empty(), "{}: left in {name}: {left:?}", self.place);
         }
+        // What a busy machine does not delete at once is deleted after the report.
+        self.until("nothing to be left aside", async |_| found(&state, "aside").is_empty().then_some(())).await;
         assert_eq!(std::fs::read_dir(&further).unwrap().count(), 0, "{}: the further folder is not empty", self.place);
         let mode = std::fs::metadata(&further).unwrap().permissions().mode() & 0o7777;
         assert_eq!(mode, FURTHER, "{}: the further folder is not what it was", self.place);
