@@ -131,7 +131,8 @@ pub(crate) fn stop_at_signals(shutdown: &CancellationToken) -> Result<(), Failur
         shutdown.cancel();
         signals.next().await;
         log::flush();
-        std::process::exit(i32::from(failure::INTERRUPTED));
+        // Without the destructors of C++, under which RocksDB's threads would abort the process.
+        signal_hook::low_level::exit(i32::from(failure::INTERRUPTED));
     });
     Ok(())
 }

@@ -69,7 +69,7 @@ use failure::Failure;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// For a replica's tasks to let go of its databases at the end. Dropping them takes milliseconds.
+/// For a replica's tasks, and then its threads, to let go of its databases at the end. Each takes milliseconds.
 const CLOSE: Duration = Duration::from_secs(2);
 
 /// Runs the command line of this process.
@@ -107,6 +107,7 @@ pub fn main() -> ExitCode {
         // A thread may be stuck in a read of standard input; it must not hold up the end.
         runtime.shutdown_background();
     }
+    remuda_server::raft::state::rows::wait_until_closed(CLOSE);
     remuda_daemon::log::flush();
     signals::end_as_expected(code)
 }

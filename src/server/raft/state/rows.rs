@@ -15,7 +15,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use remuda_registry::Revision;
 use rocksdb::{DB, Direction, IteratorMode, ReadOptions, Snapshot};
 use tokio::sync::oneshot;
@@ -40,6 +42,33 @@ struct Range {
     limit: usize,
 }
 
+/// How many threads of this process still have their database.
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static ENDED: Condvar = Condvar::new();
+
+/// One of them, until this is dropped.
+struct Running;
+
+impl Running {
+    fn begin() -> Self {
+        *RUNNING.lock() += 1;
+        Self
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        *RUNNING.lock() -= 1;
+        ENDED.notify_all();
+    }
+}
+
+/// Waits until all these threads have let go of their databases, for this long at most. Such a thread is mostly the last to have
+/// one, and closes it after all tasks have ended. RocksDB aborts a process that ends meanwhile.
+pub fn wait_until_closed(limit: Duration) {
+    ENDED.wait_while_for(&mut RUNNING.lock(), |running| *running > 0, limit);
+}
+
 /// Takes snapshots of one open database.
 #[derive(Clone)]
 pub struct RowReader {
@@ -54,7 +83,12 @@ impl RowReader {
     /// When no thread can be started.
     pub fn start(database: Arc<Database>) -> io::Result<RowReader> {
         let (requests, queue) = mpsc::channel();
-        std::thread::Builder::new().name("rows".to_owned()).spawn(move || serve(&database, &queue))?;
+        let running = Running::begin();
+        std::thread::Builder::new().name("rows".to_owned()).spawn(move || {
+            serve(&database, &queue);
+            drop(database);
+            drop(running);
+        })?;
         Ok(RowReader { requests, next: Arc::new(AtomicU64::new(1)) })
     }
 
