@@ -183,7 +183,8 @@ async fn flags_against_removal_are_cleared() {
         set("d", IFlags::APPEND).unwrap();
         set("log", IFlags::APPEND).unwrap();
         set("", IFlags::IMMUTABLE).unwrap();
-        let receipt = assert_removed(&bench).await;
+        let receipt = clean_at_once(&bench, 8, &plan(&ALL)).await;
+        assert_clean(&bench, &receipt);
         assert!(step(&receipt, "files").evidence.contains("flags-cleared="), "{receipt:#?}");
     }
 }
@@ -427,7 +428,7 @@ async fn further_folders_are_emptied_and_stay() {
         let mut plan = plan(&ALL);
         let named = |name: &str| bench.outside.join(name).display().to_string();
         plan.folders = vec![named("cache-{worker}"), named("not-there")];
-        let receipt = clean(&bench, 8, &plan).await;
+        let receipt = clean_at_once(&bench, 8, &plan).await;
         assert_clean(&bench, &receipt);
         assert_eq!(fs::read_dir(&cache).unwrap().count(), 0);
         assert_eq!(fs::metadata(&cache).unwrap().permissions().mode() & 0o7777, 0o1777);

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
-use remuda_wire::v1::{CleaningPlan, CleaningReceipt, Step, StepResult};
+use remuda_wire::v1::{BaselineRules, CleaningPlan, CleaningReceipt, Step, StepResult};
 
 use super::*;
 use crate::host::Roots;
@@ -53,6 +53,13 @@ async fn clean(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningRe
     run(plan, &target, CancellationToken::new()).await.unwrap()
 }
 
+/// The same where no file is left for later, however busy the machine is: as in a pool that bounds the growth of its disks.
+async fn clean_at_once(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
+    let mut plan = plan.clone();
+    plan.steps[0].baseline = Some(BaselineRules { growth_bytes: Some(u64::MAX), ..BaselineRules::default() });
+    clean(bench, run_token, &plan).await
+}
+
 /// Deletes what was left for later.
 fn deleted(bench: &Bench) {
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
@@ -86,7 +93,11 @@ pub(crate) async fn whole_in_a_test(roots: &Roots, token: u64) -> CleaningReceip
 pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, folders: Vec<String>) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
     let plan = CleaningPlan { folders, ..plan(&ALL) };
-    run(&plan, &target, CancellationToken::new()).await.unwrap()
+    let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
+    // As an agent does after it. What cannot be deleted is the next run's to report.
+    let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
+    let _ = super::later::delete(roots.host(), &control, |walker| walker);
+    receipt
 }
 
 /// Ends everything of a worker, whatever its token.
