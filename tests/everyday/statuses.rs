@@ -5,17 +5,37 @@ use anyhow::{Result, ensure};
 use crate::machine::Machine;
 use crate::permit::Permit;
 
+/// A library that has the thread `rows` close its database late, and the process end later still, as a busy machine does now and then.
+const LATE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <pthread.h>
+#include <string.h>
+#include <unistd.h>
+static __thread int is_late;
+int pthread_setname_np(pthread_t thread, const char *name) { is_late = !strcmp(name, "rows"); return 0; }
+int pthread_mutex_lock(pthread_mutex_t *mutex) {
+    static int (*lock)(pthread_mutex_t *);
+    if (!lock) lock = dlsym(RTLD_NEXT, "pthread_mutex_lock");
+    if (is_late) { is_late = 0; usleep(300000); }
+    return lock(mutex);
+}
+__attribute__((destructor)) static void end(void) { usleep(600000); }
+"#;
+
 #[test]
 fn a_copy_of_a_replica_ends_with_a_status_of_its_own() -> Result<()> {
     let mut machine = Machine::with_dev(&["--workers", "0"])?;
     machine.stop_dev()?;
-    machine.ok("cp -r dev/replica-1 copy")?;
+    std::fs::write(machine.path("late.c"), LATE)?;
+    machine.ok("cp -r dev/replica-1 copy && cc -shared -fPIC -o late.so late.c")?;
     machine.start_dev(&["--workers", "0"])?;
     // As a machine made from an image of another one: the same data and settings, and the ports that a second replica would have.
     let said = machine.types(
         r#"peer=$(sed -n 's/^peer = "127.0.0.1:\(.*\)"/\1/p' dev/config/replica-1.toml)
         here=127.0.0.1:$((peer + 10))
-        remuda server --config dev/config/replica-1.toml --set data_dir=copy --set listen.peer=$here --set advertise.peer=$here \
+        LD_PRELOAD=$PWD/late.so remuda server --config dev/config/replica-1.toml --set data_dir=copy \
+          --set listen.peer=$here --set advertise.peer=$here \
           --set listen.client=127.0.0.1:$((peer + 9)) --set listen.admin=127.0.0.1:$((peer + 11))"#,
     )?;
     ensure!(said.status.code() == Some(9), "{said:?}");
