@@ -75,7 +75,8 @@ const READ: &[(&str, &str, &str)] = &[
     (
         "a key for its file",
         r#"cd ~/dev/certs; for key in "$(cat replica.key)" "$(base64 -w0 replica.key)"; do REMUDA_SERVER__TLS__KEY=$key remuda server \
-        --set data_dir=$OLDPWD/data --set cluster=1=127.0.0.1:7401,7400 --set tls.cert=replica.pem --set tls.ca=ca.pem 2>&1 | grep -v ' INFO ' | hidden; done"#,
+        --set data_dir=$OLDPWD/data --set cluster=1=127.0.0.1:7401,7400 --set=listen.{client,admin}=127.0.0.1:0 \
+        --set tls.cert=replica.pem --set tls.ca=ca.pem 2>&1 | grep -v ' INFO ' | hidden; done"#,
         "error: {}a certificate or key stands where the name of its file belongs\n\
          error: {}a certificate or key stands where the name of its file belongs\n",
     ),
