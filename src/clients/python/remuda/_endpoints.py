@@ -93,8 +93,8 @@ def address(endpoint: str, *, secure: bool = False) -> str:
     """Give an endpoint as `host:port`. It may begin with `https` where the client has a CA."""
     parts = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
     try:
-        # As on the command line, only plain text has a port by default.
-        port = parts.port or (0 if secure else 80)
+        # Nobody means port 80 by `https`.
+        port = parts.port or (0 if parts.scheme == "https" else 80)
     except ValueError:
         port = 0
     if parts.scheme == "https" and not secure:

@@ -62,6 +62,6 @@ def test_a_ca_that_cannot_be_used_is_refused(tmp_path):
 
 
 def test_with_a_ca_endpoints_may_say_so():
-    assert Endpoints(["https://a:1", "b:1"], secure=True).all == ["a:1", "b:1"]
+    assert Endpoints(["https://a:1", "b:1", "c"], secure=True).all == ["a:1", "b:1", "c:80"]
     with pytest.raises(remuda.Error, match="it must be host:port"):
         Endpoints(["https://a"], secure=True)
