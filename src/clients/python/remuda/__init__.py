@@ -24,4 +24,6 @@ __all__ = [
     "connect",
 ]
 
+__version__ = "0.1.0"
+
 connect = Client

@@ -252,7 +252,7 @@ class Client:
         *,
         fixed: bool = False,
         ca: str | os.PathLike[str] | None = None,
-        token: str | None = None,
+        token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
         holder: str = "",
     ) -> None:
@@ -270,7 +270,7 @@ class Client:
         return wait(self._inner.call(request, answer))
 
     def events(
-        self, parent: str = "", *, selector: str = "", since: str | int | None = None, follow: bool = True
+        self, parent: str = "", *, selector: aio.Selector = "", since: str | int | None = None, follow: bool = True
     ) -> Events:
         """Watch events. See `remuda.aio.Client.events`."""
         return Events(self._inner.events(parent, selector=selector, since=since, follow=follow))

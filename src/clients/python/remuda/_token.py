@@ -21,8 +21,10 @@ Metadata = tuple[tuple[str, str], ...]
 class Token:
     """What the calls of a client carry, if anything."""
 
-    def __init__(self, text: str | None = None, file: str | os.PathLike[str] | None = None) -> None:
+    def __init__(self, text: str | bytes | None = None, file: str | os.PathLike[str] | None = None) -> None:
         """Take a token, or the file that has it."""
+        if isinstance(text, bytes):
+            text = text.decode(errors="replace")
         self._file = Path(file).expanduser() if file else None
         self._text = self._read() if self._file else _checked(text, "the token") if text else ""
 

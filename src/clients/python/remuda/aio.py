@@ -33,6 +33,7 @@ __all__ = ["Client", "Events", "Process", "Worker", "Workers", "connect"]
 P = ParamSpec("P")
 A = TypeVar("A", bound=Message)
 H = TypeVar("H", bound=Worker | Workers)
+Selector = str | Mapping[str, str]
 
 # Where `remuda dev` serves, as for the command line.
 ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420"
@@ -86,7 +87,7 @@ class Client:
         *,
         fixed: bool = False,
         ca: str | os.PathLike[str] | None = None,
-        token: str | None = None,
+        token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
         holder: str = "",
     ) -> None:
@@ -124,7 +125,7 @@ class Client:
         pool: str = "default",
         *,
         wait: float | timedelta = 0,
-        selector: str = "",
+        selector: Selector = "",
         ttl: float | timedelta | None = None,
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
@@ -133,9 +134,9 @@ class Client:
         """Lease a worker of a pool to a job, and renew the lease until the worker is returned.
 
         `wait` is how many seconds to wait for a free worker, at most a day; by default the call fails at once with
-        `NoAvailableWorker`. `selector` names labels that the worker must have, as in `os=linux,!gpu`; the pool `ci/w-1` stands
-        for this very worker. `ttl` is how many seconds the lease lasts without renewal. `job` is an id of your choice.
-        Both times may be a `timedelta`.
+        `NoAvailableWorker`. `selector` names labels that the worker must have, as in `os=linux,!gpu` or `{"os": "linux"}`; the
+        pool `ci/w-1` stands for this very worker. `ttl` is how many seconds the lease lasts without renewal. `job` is an id of
+        your choice. Both times may be a `timedelta`.
         """
         request = self._request(pool, selector, ttl, job, job_labels, priority)
         return (await self._lease(request, _seconds("wait", wait)))[0]
@@ -147,7 +148,7 @@ class Client:
         pool: str = "default",
         *,
         wait: float | timedelta = 0,
-        selector: str = "",
+        selector: Selector = "",
         ttl: float | timedelta | None = None,
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
@@ -164,7 +165,7 @@ class Client:
     def _request(  # noqa: PLR0913, PLR0917
         self,
         pool: str,
-        selector: str,
+        selector: Selector,
         ttl: float | timedelta | None,
         job: str | None,
         job_labels: Mapping[str, str] | None,
@@ -174,7 +175,7 @@ class Client:
             pool=_source(pool),
             job_id=job or f"run-{uuid.uuid4().hex}",
             job_labels=job_labels,
-            selector=selector,
+            selector=_selector(selector),
             priority=priority,
             holder=self._holder,
         )
@@ -201,9 +202,11 @@ class Client:
         found = (await self._cluster.ask(wanted, worker_pb2.GetWorkerResponse)).answer.worker
         return Worker(lease, found.labels, found.annotations)
 
-    async def workers(self, pool: str = "", *, selector: str = "") -> list[worker_pb2.Worker]:
+    async def workers(self, pool: str = "", *, selector: Selector = "") -> list[worker_pb2.Worker]:
         """List the workers of a pool, or of all pools, with their states."""
-        request = worker_pb2.ListWorkersRequest(parent=pool and _pool(pool), selector=selector, page_size=1000)
+        request = worker_pb2.ListWorkersRequest(
+            parent=pool and _pool(pool), selector=_selector(selector), page_size=1000
+        )
         for _ in range(LISTS - 1):
             try:
                 return await self._pages(request)
@@ -227,14 +230,16 @@ class Client:
             patience = Patience(first=page.endpoint)
 
     def events(
-        self, parent: str = "", *, selector: str = "", since: str | int | None = None, follow: bool = True
+        self, parent: str = "", *, selector: Selector = "", since: str | int | None = None, follow: bool = True
     ) -> Events:
         """Watch events of a pool, of a worker by its whole name, or of all.
 
         `since` is a revision, or the `token` of an earlier watch; by default only new events are sent. Without `follow` the
         watch ends after the events that there are.
         """
-        request = WatchEventsRequest(parent=parent and _pool(parent), selector=selector, no_follow=not follow)
+        request = WatchEventsRequest(
+            parent=parent and _pool(parent), selector=_selector(selector), no_follow=not follow
+        )
         if isinstance(since, int):
             request.start_revision = since
         elif since:
@@ -295,6 +300,18 @@ def _seconds(name: str, given: float | timedelta) -> float:
     if not is_finite:
         raise invalid(f"`{name}` can be a day at most, not {given}")
     return given
+
+
+def _selector(given: Selector) -> str:
+    """Write labels as the selector that wants all of them."""
+    if not isinstance(given, Mapping):
+        return given
+    terms = [f"{key}={value}" for key, value in given.items()]
+    for term in terms:
+        # It would be read as other labels than the given ones.
+        if term.count("=") > 1 or any(sign in term for sign in ",!"):
+            raise invalid(f"selector: `{term}` is no label")
+    return ",".join(terms)
 
 
 def _source(name: str) -> str:

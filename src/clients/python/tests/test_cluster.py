@@ -125,6 +125,19 @@ def test_who_finds_no_worker_is_told_so(cluster):
         cluster.client.lease(selector="a in (")
 
 
+def test_a_selector_may_be_a_dict_of_labels(cluster):
+    client = cluster.client
+    labels = dict(client.workers()[0].labels)
+    assert labels
+    with client.lease(selector=labels, wait=60) as worker:
+        assert labels.items() <= worker.labels.items()
+    assert client.workers(selector={**labels, "os": "none"}) == []
+    assert list(client.events(selector={"os": "none"}, follow=False)) == []
+    for other in ({"os": "linux,arch=x"}, {"os!": "none"}, {"os": "=linux"}):
+        with pytest.raises(remuda.Error, match="is no label"):
+            client.workers(selector=other)
+
+
 def test_this_very_worker_and_two_at_once(cluster):
     with cluster.client.lease_all(2, wait=60, job="pair") as pair:
         assert len({worker.name for worker in pair}) == 2

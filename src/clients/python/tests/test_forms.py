@@ -91,6 +91,7 @@ def test_a_token_is_taken_as_people_keep_it_and_not_for_the_name_of_a_file(tmp_p
     for encoding in ("utf-8-sig", "utf-16"):
         file.write_bytes(f"{text}\r\n".encode(encoding))
         assert Token(file=file).metadata == Token(f'"{text}"').metadata == (("authorization", f"Bearer {text}"),)
+    assert Token(f"{text}\n".encode()).metadata == Token(text).metadata
     with pytest.raises(remuda.Error, match="where the name of its file belongs") as failed:
         Token(file=text)
     assert text not in str(failed.value)
@@ -147,4 +148,4 @@ def test_the_package_has_the_version_of_the_cluster():
         re.search(r'^version = "(.*)"', (ROOT / file).read_text(), re.MULTILINE)[1]
         for file in ("Cargo.toml", "src/clients/python/pyproject.toml")
     ]
-    assert versions[0] == versions[1]
+    assert versions[0] == versions[1] == remuda.__version__
