@@ -3,6 +3,9 @@
 use std::fmt::Display;
 use std::path::Path;
 
+/// A table for replicas that are to keep their leader on a machine that stands still for seconds.
+pub const PATIENT: &str = "[raft]\nelection_min_ms = 2000\nelection_max_ms = 2400\n";
+
 /// An entry of the setting `cluster`: a replica that founds it.
 pub fn founder(id: impl Display, peer: &str, client: &str) -> String {
     format!("{id}={peer},{client}")

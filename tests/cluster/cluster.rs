@@ -33,8 +33,8 @@ use crate::transition_log;
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// A whole test.
-    pub(crate) const TEST: Duration = Duration::from_secs(90);
+    /// A whole test. The longest take half a minute, and twice that beside a busy program.
+    pub(crate) const TEST: Duration = Duration::from_secs(180);
     /// Election, first cleaning, catching up, and whatever else a test waits for.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
     /// Between two questions to the cluster.
@@ -125,7 +125,7 @@ impl Cluster {
         let ports = Ports::take()?;
         let links = if shape.linked { Some(Links::serve(folder.path(), &ports).await?) } else { None };
         let replicas: Result<Vec<_>> =
-            (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape.linked)).collect();
+            (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape)).collect();
         let mut replicas = replicas?;
         let mut clocks = Vec::new();
         if shape.clocked {

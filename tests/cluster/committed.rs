@@ -68,7 +68,7 @@ async fn log_time(cluster: &Cluster) -> Result<u64> {
 
 #[test]
 fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
-    tried(Shape::default(), async |cluster| {
+    tried(Shape::electing(), async |cluster| {
         let options = |id: &str, not_after_ms, attempt| {
             Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt, answered_below: 0 })
         };

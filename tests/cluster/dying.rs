@@ -30,7 +30,7 @@ async fn only(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v1::Event
 
 #[test]
 fn a_report_lands_in_the_term_after_its_leader_was_killed() {
-    let shape = Shape { agents_fail: "agent.clean.before_files=sleep(2000)*1", ..Shape::default() };
+    let shape = Shape { agents_fail: "agent.clean.before_files=sleep(2000)*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "echo dirt > dirt").await?;
@@ -55,7 +55,7 @@ fn a_report_lands_in_the_term_after_its_leader_was_killed() {
 
 #[test]
 fn a_leader_that_dies_before_the_commit_of_a_return_leaves_the_worker_busy() {
-    let shape = Shape { replicas_fail: "propose.before_write=abort*1", ..Shape::default() };
+    let shape = Shape { replicas_fail: "propose.before_write=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
@@ -75,7 +75,7 @@ fn a_leader_that_dies_before_the_commit_of_a_return_leaves_the_worker_busy() {
 
 #[test]
 fn a_leader_that_dies_after_the_commit_of_a_return_leaves_its_answer_behind() {
-    let shape = Shape { replicas_fail: "propose.after_commit=abort*1", ..Shape::default() };
+    let shape = Shape { replicas_fail: "propose.after_commit=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
@@ -167,7 +167,7 @@ fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once(
 fn a_leader_dies_under_a_report(place: &'static str, orders: &'static str, committed: bool) {
     // Long enough to open the leader's gate before the report comes, and short beside the second that is quiet.
     let shape =
-        Shape { replicas_fail: orders, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::default() };
+        Shape { replicas_fail: orders, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
@@ -233,7 +233,7 @@ fn a_leader_that_dies_after_a_report_was_committed_is_told_again() {
 #[test]
 fn a_leader_that_dies_between_ready_and_available_leaves_the_admission_to_the_next() {
     // The first command behind the gate is the uncordoning, the second the admission that it makes due.
-    let shape = Shape { replicas_fail: "propose.before_write=abort*2", ..Shape::default() };
+    let shape = Shape { replicas_fail: "propose.before_write=abort*2", ..Shape::electing() };
     tried(shape, async |cluster| {
         let held = cluster.acquire().await?;
         let workers = cluster.client.list(v1::ListWorkersRequest { parent: POOL.into(), ..Default::default() }).await?;

@@ -31,7 +31,7 @@ async fn rests(cluster: &Cluster, name: &str, reason: &str) -> Result<v1::Worker
 
 #[test]
 fn what_jobs_do_is_held_against_their_key_and_their_worker() {
-    tried(Shape { replicas_fail: "propose.before_write=pause*1", ..Shape::default() }, async |cluster| {
+    tried(Shape { replicas_fail: "propose.before_write=pause*1", ..Shape::electing() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
         let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");

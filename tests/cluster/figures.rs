@@ -228,7 +228,7 @@ async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn pending_proposals_show_while_nothing_can_be_committed() {
-    tried(Shape::default(), async |cluster| {
+    tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         // It has reached the leader before: soon after, that one knows that it has no quorum, and takes nothing on.

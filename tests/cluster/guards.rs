@@ -41,7 +41,7 @@ async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
 
 /// A leader that stands still at `place` hands over and ends by itself, saying which `part` stalled.
 fn a_stalled_leader_gives_up(place: &'static str, orders: &'static str, part: &str) {
-    tried(Shape { replicas_fail: orders, ..Shape::default() }, async |cluster| {
+    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].open_gate()?;
@@ -76,7 +76,7 @@ fn a_leader_whose_log_writer_stalls_ends() {
 #[test]
 fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
-    tried(Shape { replicas_fail: FREEZE, ..Shape::default() }, async |cluster| {
+    tried(Shape { replicas_fail: FREEZE, ..Shape::electing() }, async |cluster| {
         let begun = Instant::now();
         cluster.replicas.iter().try_for_each(|replica| replica.open_gate())?;
         let key = cluster.acquire().await?;
@@ -92,7 +92,7 @@ fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_replica_that_was_stopped_for_longer_than_a_stall_goes_on() {
-    tried(Shape::default(), async |cluster| {
+    tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let stopped = (leader + 1) % 3;
         cluster.replicas[stopped].signal(Signal::STOP)?;
@@ -212,7 +212,7 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
     let orders = "net.append.swallow=error";
-    tried(Shape { replicas_fail: orders, ..Shape::default() }, async |cluster| {
+    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % 3;
         let stalls = async || Figures::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
@@ -278,7 +278,7 @@ async fn noticed(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -
 
 #[test]
 fn a_follower_that_stands_still_is_noticed_and_commits_go_on() {
-    tried(Shape::default(), async |cluster| {
+    tried(Shape::electing(), async |cluster| {
         let follower = (cluster.leader(None).await? + 1) % 3;
         let mut before = [0.0; 3];
         for (replica, stalls) in before.iter_mut().enumerate() {

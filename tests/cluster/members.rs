@@ -46,7 +46,8 @@ fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
     let id = u16::try_from(place)? + 1;
     let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
     let text = remuda_testbed::settings::replica(None, &data_dir(cluster, place), &founders, cluster.ports.listen(id));
-    let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &format!("{lines}\n{text}"))?;
+    let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
+    let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &text)?;
     process.start("")?;
     cluster.replicas.push(process);
     Ok(place)
@@ -348,7 +349,7 @@ fn all_replicas_move_at_once_also_one_that_joined_later() {
 #[test]
 #[ignore = "waits for a successor; `make clusters` runs it"]
 fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
-    let shape = Shape { replicas_fail: "members.joint=abort*1", ..Shape::default() };
+    let shape = Shape { replicas_fail: "members.joint=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;

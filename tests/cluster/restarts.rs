@@ -21,7 +21,7 @@ const DEATHS: usize = 2;
 
 #[test]
 fn what_was_acknowledged_is_there_after_all_replicas_were_killed_at_once() {
-    tried(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
+    tried(Shape { agents: &[3], ..Shape::electing() }, async |cluster| {
         let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
         keep_busy(cluster, Duration::from_secs(1)).await?;
         // Nothing lies between this answer and the deaths.
@@ -79,7 +79,7 @@ fn a_dead_follower_does_not_keep_its_leader_busy() {
 /// Else each election would send every agent and every waiting client to another replica, all at once.
 #[test]
 fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let mut dead = None;
         for _ in 0..DEATHS {
             let leader = cluster.leader(None).await?;

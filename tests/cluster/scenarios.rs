@@ -85,14 +85,14 @@ struct Run {
 
 #[test]
 fn holders_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::default() }, async |cluster| while_leaders_die(cluster, false).await);
+    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, false).await);
 }
 
 /// `make clusters`; elsewhere the Python client plays the list on a cluster of its own.
 #[test]
 #[ignore = "installs the Python client"]
 fn holders_with_clients_of_two_languages_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::default() }, async |cluster| while_leaders_die(cluster, true).await);
+    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, true).await);
 }
 
 async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<()> {

@@ -22,6 +22,9 @@ pub(crate) struct Shape {
     pub(crate) agents_fail: &'static str,
     /// The pool's settings, for a cluster in this folder.
     pub(crate) pool: fn(&Path) -> v1::PoolSpec,
+    /// Whether the replicas elect as soon as they do for users. Otherwise they wait for seconds: a busy machine stands still for
+    /// longer than the usual timeout, and a test that has asked who leads would call a follower.
+    pub(crate) electing: bool,
     /// Whether the replicas reach each other through proxies.
     pub(crate) linked: bool,
     /// Whether the replicas have wall clocks of their own; only where `wall::library` is there.
@@ -39,6 +42,7 @@ impl Default for Shape {
             replicas_fail: "",
             agents_fail: "",
             pool: |_| v1::PoolSpec::default(),
+            electing: false,
             linked: false,
             clocked: false,
             program: None,
@@ -47,12 +51,22 @@ impl Default for Shape {
     }
 }
 
+impl Shape {
+    /// For a test of what happens when a leader fails.
+    pub(crate) fn electing() -> Self {
+        Self { electing: true, ..Self::default() }
+    }
+}
+
 /// A replica that is not started yet, with its configuration written.
-pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, linked: bool) -> Result<Process> {
-    let peer = |id| if linked { ports.proxy(id) } else { ports.peer(id) };
+pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, shape: Shape) -> Result<Process> {
+    let peer = |id| if shape.linked { ports.proxy(id) } else { ports.peer(id) };
     let founders: Vec<String> = (1..=REPLICAS).map(|id| settings::founder(id, &peer(id), &ports.client(id))).collect();
     let name = format!("replica-{id}");
-    let text = settings::replica(Some(id.into()), &folder.join(&name), &founders, ports.listen(id));
+    let mut text = settings::replica(Some(id.into()), &folder.join(&name), &founders, ports.listen(id));
+    if !shape.electing {
+        text.push_str(settings::PATIENT);
+    }
     Process::new("server", &name, folder, &text)
 }
 

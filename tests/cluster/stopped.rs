@@ -63,7 +63,7 @@ fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
 
 #[test]
 fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let followers: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         for _ in 0..5 {
@@ -176,7 +176,7 @@ pub(crate) async fn leader_seen_by(cluster: &Cluster, replica: usize) -> Result<
 
 #[test]
 fn a_leader_that_is_told_to_end_hands_over_and_no_client_sees_more_than_a_retry() {
-    tried(Shape::default(), async |cluster| {
+    tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         let idle = TcpStream::connect(cluster.endpoint(leader))?;

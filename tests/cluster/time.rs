@@ -56,7 +56,7 @@ fn a_renewed_lease_outlives(shape: Shape, trouble: impl AsyncFnOnce(&mut Cluster
 
 #[test]
 fn a_renewed_lease_outlives_a_leader_that_stands_still_for_longer_than_it() {
-    a_renewed_lease_outlives(Shape::default(), async |cluster| {
+    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].signal(Signal::STOP)?;
         tokio::time::sleep(LONGER).await;
@@ -67,7 +67,7 @@ fn a_renewed_lease_outlives_a_leader_that_stands_still_for_longer_than_it() {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_renewed_lease_outlives_a_cluster_that_stands_still_for_longer_than_it() {
-    a_renewed_lease_outlives(Shape::default(), async |cluster| {
+    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
         for replica in &cluster.replicas {
             replica.signal(Signal::STOP)?;
         }
@@ -84,7 +84,7 @@ fn a_renewed_lease_outlives_a_cluster_that_stands_still_for_longer_than_it() {
 fn a_renewed_lease_outlives_a_storm_of_elections() {
     /// Changes of leadership that make it a storm.
     const CHANGES: u32 = 6;
-    a_renewed_lease_outlives(Shape::default(), async |cluster| {
+    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
         let (began, mut changes) = (Instant::now(), 0);
         while began.elapsed() < LONGER || changes < CHANGES {
             ensure!(began.elapsed() < limits::WAIT, "only {changes} changes of leadership");
@@ -149,7 +149,7 @@ fn wall_ms(event: &v1::Event) -> Result<i64> {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_renewed_lease_outlives_replicas_that_do_not_hear_each_other_and_keep_their_leader() {
-    a_renewed_lease_outlives(Shape { linked: true, ..Shape::default() }, async |cluster| {
+    a_renewed_lease_outlives(Shape { linked: true, ..Shape::electing() }, async |cluster| {
         let forgotten = cluster.acquire_for(TTL).await?;
         let (leader, before) = (cluster.leader(None).await?, terms(cluster)?);
         let began = Instant::now();
@@ -258,7 +258,7 @@ async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Dur
 
 #[test]
 fn a_leader_that_is_cut_off_answers_nobody_with_success_and_a_renewed_lease_goes_on_with_the_others() {
-    let shape = Shape { linked: true, agents: &[3], ..Shape::default() };
+    let shape = Shape { linked: true, agents: &[3], ..Shape::electing() };
     a_renewed_lease_outlives(shape, async |cluster| {
         let (kept, old) = (cluster.acquire().await?, cluster.leader(None).await?);
         let cluster = &*cluster;
@@ -295,7 +295,7 @@ fn a_leader_that_is_cut_off_answers_nobody_with_success_and_a_renewed_lease_goes
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_renewed_lease_outlives_a_leader_that_is_heard_and_hears_nobody() {
-    a_renewed_lease_outlives(Shape { linked: true, ..Shape::default() }, async |cluster| {
+    a_renewed_lease_outlives(Shape { linked: true, ..Shape::electing() }, async |cluster| {
         let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
         let began = Instant::now();
         links(cluster)?.cut(|flow| flow.to == old);
@@ -350,7 +350,7 @@ fn a_renewed_lease_outlives_a_leader_whose_wall_clock_jumps_by_hours() {
         eprintln!("skipped: there is no libfaketime on this machine; `make check` installs it");
         return;
     }
-    a_renewed_lease_outlives(Shape { clocked: true, ..Shape::default() }, async |cluster| {
+    a_renewed_lease_outlives(Shape { clocked: true, ..Shape::electing() }, async |cluster| {
         for hours in [3, -5] {
             while !jump(cluster, hours * HOUR).await.with_context(|| format!("by {hours} h"))? {}
         }

@@ -69,7 +69,8 @@ impl Cluster {
 
     /// A replica's settings.
     pub(crate) fn settings(&self, id: u16) -> String {
-        self.ports.settings(id, self.replicas, &self.machine.path(&format!("d{id}")))
+        let text = self.ports.settings(id, self.replicas, &self.machine.path(&format!("d{id}")));
+        if self.replicas > 1 { text + remuda_testbed::settings::PATIENT } else { text }
     }
 
     /// Starts `remuda server` or `remuda agent` with these settings.

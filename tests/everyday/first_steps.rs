@@ -83,7 +83,7 @@ fn a_cluster_that_is_started_at_other_ports_goes_on(machine: &mut Machine) -> Re
     ensure!(listed.contains("kept"), "{listed}");
     machine.ok("remuda run --pool default --wait 30s -- true")?;
     until("all endpoints to be shown as they are", || {
-        let status = machine.ok("remuda cluster status")?;
+        let status = machine.types("remuda cluster status")?.out;
         Ok(machine.endpoints().split(',').all(|endpoint| status.contains(endpoint)))
     })
 }

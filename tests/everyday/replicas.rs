@@ -40,8 +40,8 @@ fn leadership_is_not_handed_to_a_replica_that_does_not_answer() -> Result<()> {
     let silent = leads % 3 + 1;
     let replica = &cluster.processes[usize::try_from(silent - 1)?];
     signal(replica, Signal::STOP)?;
-    // It has answered a moment ago.
-    std::thread::sleep(Duration::from_secs(1));
+    // Its last answer counts for the longest election timeout.
+    std::thread::sleep(Duration::from_secs(3));
     let begun = Instant::now();
     // Others may first ask the one that stands still.
     let at = cluster.ports.client(u16::try_from(leads)?);

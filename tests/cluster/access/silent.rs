@@ -18,7 +18,7 @@ const TRIES: u32 = 5;
 /// shortest leases would end meanwhile.
 #[test]
 fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let admin = account(&cluster.client, "admin", v1::Role::Admin, &["*"]).await?;
         require_accounts(cluster, admin.clone()).await?;
         let mut last = None;

@@ -4,7 +4,7 @@
 //!   descriptors ──> every call, every field of its request ──┐
 //!   pools.rs, workers.rs, leases.rs, .. ──> table.rs: rows ──┴─> none without a row, no field without a row or a reason
 //!   one live cluster (world.rs) <── call.rs ── message.rs: a good request with the row's fields set
-//!        └─ after each row: code, reason, every violation, effect absent; no event; after each call: the rows as before
+//!        └─ after each row: code, reason, every violation, effect absent; after each call: no event, the rows as before
 //! ```
 //!
 //! The good request that a row changes would be served, so what is refused is refused for the row's sake: a row names

@@ -245,10 +245,6 @@ pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method)
         if let Err(fault) = judge_row(row, shown) {
             faults.push(format!("{name}: {fault}"));
         }
-        let events = world.news(cluster).await?;
-        if !events.is_empty() {
-            faults.push(format!("{name}: it had an effect: {events:?}"));
-        }
     }
     if method.target != Target::Agent && method.target != Target::Peer {
         let garbled =
@@ -257,6 +253,11 @@ pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method)
         if let Err(fault) = judge_row(&garbled, answer.as_ref().map(|_| Value::Null)) {
             faults.push(format!("{} of no message at all: {fault}", method.name));
         }
+    }
+    // Once for all rows: a look at the events takes longer than a row.
+    let events = world.news(cluster).await?;
+    if !events.is_empty() {
+        faults.push(format!("{}: a row had an effect: {events:?}", method.name));
     }
     let after = world.rows(cluster).await?;
     if after != before {

@@ -50,7 +50,8 @@ async fn opens_whole(release: &Release) -> Result<()> {
     let first = status["replicas"][0]["clientEndpoint"].as_str().and_then(|endpoint| endpoint.rsplit(':').next());
     let first = first.context("where replica 1 served clients")?.parse()?;
     let ports = until("the replicas' ports to be free", limits::WAIT, async || Ok(Ports::block(first))).await?;
-    let replicas: Result<Vec<_>> = (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, false)).collect();
+    let replicas: Result<Vec<_>> =
+        (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape::Shape::electing())).collect();
     let mut replicas = replicas?;
     replicas[0].start("")?;
     let alone = Client::new([ports.client(1)])?;
