@@ -32,7 +32,8 @@ ANSWER = 30
 WAIT = 20
 KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowRight": (39, ""), "ArrowDown": (40, ""), "End": (35, "")}
 
-# The first element in sight that fits and can be pressed, scrolled there, with the middle of its first line.
+# The first element in sight that fits and can be pressed, scrolled there, with the middle of its first line. `missed` holds until
+# a click has reached such an element.
 FIND = """
 (([selector, text]) => {
   const fits = (element) =>
@@ -40,6 +41,10 @@ FIND = """
   const element = [...document.querySelectorAll(selector)].find(fits);
   element?.scrollIntoView({ block: "center" });
   const box = element?.getClientRects()[0];
+  window.missed = true;
+  window.reached = (event) => (window.missed &&= !event.composedPath().some((one) => one.matches?.(selector) && fits(one)));
+  if (!window.listens) addEventListener("click", (event) => window.reached(event), { capture: true });
+  window.listens = true;
   return box && [box.x + box.width / 2, box.y + box.height / 2];
 })(%s)
 """
@@ -193,9 +198,16 @@ class Tab:
         self.until(f"document.body && !document.body.innerText.includes({json.dumps(text)})", seconds)
 
     def click(self, selector, text=""):
-        x, y = self.until(FIND % json.dumps([selector, text]))
-        for kind in ("mousePressed", "mouseReleased"):
-            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+        """Clicks until a click arrives: buttons take none while the replicas elect, and elements move."""
+        deadline = time.monotonic() + WAIT
+        while True:
+            x, y = self.until(FIND % json.dumps([selector, text]))
+            for kind in ("mousePressed", "mouseReleased"):
+                self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+            if not self.until("[window.missed === true]")[0]:
+                return
+            assert time.monotonic() < deadline, f"no click reaches {selector} {text}\n\n{self.text()}"
+            time.sleep(0.1)
 
     def type(self, text):
         self.call("Input.insertText", text=text)

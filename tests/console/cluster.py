@@ -91,6 +91,17 @@ class Cluster:
     def ask(self, *words):
         return json.loads(self.run(*words, "-o", "json"))
 
+    def leader(self, seconds=60):
+        """The id of the replica that leads, once one does."""
+        deadline = time.monotonic() + seconds
+        while True:
+            try:
+                return int(self.ask("cluster", "status")["leaderId"])
+            except AssertionError:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(0.05)
+
     def worker(self, name):
         return self.ask("worker", "get", name)["worker"]
 

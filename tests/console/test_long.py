@@ -95,7 +95,7 @@ def test_a_page_outlives_the_leader(new_cluster, browser):
     settings.write_text(SLOW)
     cluster.run("pool", "apply", "-f", str(settings))
     cluster.run("run", "--pool", "default", "--", "true")
-    leader = int(cluster.ask("cluster", "status")["leaderId"])
+    leader = cluster.leader()
     tab = browser.tab(cluster.at(leader % 3 + 1)).go(addresses(cluster)["return"])
     tab.shows("In progress")
     cluster.kill(leader)

@@ -85,7 +85,7 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     status, said = farm.fails("runners", "gitea", gitea.url, GITEA_TOKEN=gitea.token)
     assert (status, "another `remuda runners` has" in said) == (1, True)
     engine.kill()
-    farm.kill(farm.ask("cluster", "status")["leaderId"])
+    farm.kill(farm.leader())
     os.kill(farm.children("agent")[0]["pid"], signal.SIGKILL)
     gitea.close()
     engine = gitea.engine(farm, gitea.url).says("Connection refused")
