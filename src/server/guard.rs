@@ -2,8 +2,9 @@
 //!
 //! A replica whose log writer or apply makes no progress while work is queued may still answer heartbeats, and would
 //! block the cluster as its leader. It hands over and aborts its process, so that another one can lead. Where none could,
-//! since the storage of all stands still, it waits: storage comes back sooner than a cluster of which all have ended. Below
-//! the disk reserve the replica only sets a flag: the services then refuse what makes the state grow.
+//! since the storage of all stands still, it waits: storage comes back sooner than a cluster of which all have ended. It
+//! comes back for one a little later than for another, so the time of a stall counts anew once the others go on. Below the disk
+//! reserve the replica only sets a flag: the services then refuse what makes the state grow.
 //!
 //! Both run on a thread of their own, since the runtime's threads may be stalled too. Only time that passes while this
 //! thread runs counts, so that a process that was stopped and continued does not count as stalled. While a snapshot is
@@ -55,7 +56,9 @@ pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<
 fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u64) {
     let mut work = Work::default();
     let mut checked = Instant::now();
-    let (mut now, mut waits) = (checked, false);
+    let mut now = checked;
+    // When the others were last seen to stand still as well.
+    let mut waited = None;
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
         now += checked.elapsed().min(CHECK_EVERY * 2);
         checked = Instant::now();
@@ -63,11 +66,15 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
         let (lasts, part) = work.stalled_for(&node, now);
         node.note_stall(lasts);
         if lasts < STALLED_AFTER {
-            waits = false;
-        } else if lasts >= HOPELESS_AFTER || others_go_on(&node, runtime) {
+            waited = None;
+        } else if lasts >= HOPELESS_AFTER {
             abort(&node, runtime, part);
-        } else if !std::mem::replace(&mut waits, true) {
-            tracing::warn!(part, "no progress with work queued, and too few other replicas could go on: waiting");
+        } else if !others_go_on(&node, runtime) {
+            if waited.replace(now).is_none() {
+                tracing::warn!(part, "no progress with work queued, and too few other replicas could go on: waiting");
+            }
+        } else if waited.is_none_or(|waited| now.duration_since(waited) >= STALLED_AFTER) {
+            abort(&node, runtime, part);
         }
         drop(node);
         thread::sleep(CHECK_EVERY);

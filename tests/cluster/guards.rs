@@ -72,11 +72,15 @@ fn a_leader_whose_log_writer_stalls_ends() {
     a_stalled_leader_gives_up("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
 }
 
-/// As when the machines are copied at once, or their storage switches over.
+/// As when the machines are copied at once, or their storage switches over. One disk comes back a little later than the others.
 #[test]
 fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
     tried(Shape { replicas_fail: FREEZE, ..Shape::electing() }, async |cluster| {
+        let last = (cluster.leader(None).await? + 1) % 3;
+        cluster.replicas[last].kill()?;
+        cluster.replicas[last].start("log.append.before_write=sleep(10000)*1")?;
+        cluster.one_state().await?;
         let begun = Instant::now();
         cluster.replicas.iter().try_for_each(|replica| replica.open_gate())?;
         let key = cluster.acquire().await?;
@@ -84,7 +88,27 @@ fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
             replica.marked(1, limits::WAIT).await?;
         }
         ensure!(begun.elapsed() > promised::STALL, "the disks did not stand still: {:?}", begun.elapsed());
+        let caught_up = cluster.one_state().await;
         ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
+        caught_up?;
+        give_back(cluster, &key).await
+    });
+}
+
+#[test]
+#[ignore = "long: it mostly waits; make clusters has it"]
+fn a_leader_whose_disk_does_not_come_back_with_the_others_ends() {
+    let orders = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
+    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
+        let leader = cluster.leader(None).await?;
+        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+            cluster.replicas[follower].open_gate_of("log.append.before_write")?;
+        }
+        cluster.replicas[leader].open_gate_of("log.append.after_write")?;
+        let key = cluster.acquire().await?;
+        cluster.replicas[leader].aborted(limits::WAIT).await?;
+        ensure!(cluster.replicas[leader].log().contains("too few other replicas could go on"), "it has not waited");
+        cluster.replicas[leader].start("")?;
         give_back(cluster, &key).await
     });
 }
