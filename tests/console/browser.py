@@ -32,8 +32,8 @@ ANSWER = 30
 WAIT = 20
 KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowRight": (39, ""), "ArrowDown": (40, ""), "End": (35, "")}
 
-# The first element in sight that fits and can be pressed, scrolled there, with the middle of its first line. `missed` holds until
-# a click has reached such an element.
+# The first element in sight that fits and can be pressed, scrolled there, with the middle of its first line. `missed` holds
+# until a click has reached such an element.
 FIND = """
 (([selector, text]) => {
   const fits = (element) =>
