@@ -82,9 +82,11 @@ fn a_job_has_nothing_of_the_host() -> Result<()> {
     host.shows(&[
         (
             "no process, variable, open file or device",
-            "job 'ps -o pid= | wc -l; wc -c < /proc/1/environ; ls -l /proc/1/fd /proc/self/fd | grep -c remuda; cat /proc/$PPID/environ
+            // Not through a pipe: `ps` may look before the shell has started its other end.
+            "job 'ps -o pid= > /tmp/pids; wc -l < /tmp/pids
+                wc -c < /proc/1/environ; ls -l /proc/1/fd /proc/self/fd | grep -c remuda; cat /proc/$PPID/environ
                 mknod /tmp/disk b 8 0; chmod 666 /dev/null; ls /dev/*da /dev/nvme* /dev/loop0; ls /proc/1/root/usr' 2> /dev/null",
-            "5\n0\n0\nshare\n",
+            "4\n0\n0\nshare\n",
         ),
         (
             "a folder that is shown can be read as by any user, and not be changed",
