@@ -33,8 +33,8 @@ use crate::transition_log;
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// A whole test. The longest take half a minute, and twice that beside a busy program.
-    pub(crate) const TEST: Duration = Duration::from_secs(180);
+    /// A whole test.
+    pub(crate) const TEST: Duration = Duration::from_secs(90);
     /// Election, first cleaning, catching up, and whatever else a test waits for.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
     /// Between two questions to the cluster.

@@ -6,9 +6,9 @@
 //!
 //! Never here: single deaths.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use remuda_client::LeaseKey;
 use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
@@ -16,10 +16,8 @@ use remuda_wire::v1::event_service_client::EventServiceClient;
 use crate::cluster::{Cluster, Shape, limits, tried};
 use crate::stopped::straight_to;
 
-/// Deaths of leaders that a watch must outlive.
+/// Leaders killed: an election takes no longer than most do.
 const DEATHS: usize = 2;
-/// A watch may end after so long without a leader. On a busy machine some elections take longer.
-const ELECTED: Duration = Duration::from_millis(1_500);
 
 #[test]
 fn what_was_acknowledged_is_there_after_all_replicas_were_killed_at_once() {
@@ -82,9 +80,8 @@ fn a_dead_follower_does_not_keep_its_leader_busy() {
 #[test]
 fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
     tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
-        let (mut dead, mut outlived) = (None, 0);
-        for _ in 0..3 * DEATHS {
-            let begun = Instant::now();
+        let mut dead = None;
+        for _ in 0..DEATHS {
             let leader = cluster.leader(None).await?;
             // One that was started a moment ago may not serve yet.
             let alive = (0..3).find(|replica| *replica != leader && Some(*replica) != dead);
@@ -97,12 +94,9 @@ fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
             cluster.leader(Some(leader)).await?;
             let lease = cluster.acquire().await?;
             loop {
-                let events = match watch.message().await {
-                    Err(_) if begun.elapsed() > ELECTED => break,
-                    message => message.context("the watch ended with its leader")?.context("the watch is over")?.events,
-                };
+                let message = watch.message().await.context("the watch ended with its leader")?;
+                let events = message.context("the watch is over")?.events;
                 if events.iter().any(|event| event.revision == lease.granted_revision) {
-                    outlived += 1;
                     break;
                 }
             }
@@ -110,10 +104,7 @@ fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
             cluster.accepted(&returned.return_name).await?;
             cluster.replicas[leader].start("")?;
             dead = Some(leader);
-            if outlived == DEATHS {
-                return Ok(());
-            }
         }
-        bail!("only {outlived} of {} watches outlived their leader", 3 * DEATHS)
+        Ok(())
     });
 }
