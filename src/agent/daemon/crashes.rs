@@ -16,6 +16,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -82,6 +83,8 @@ impl CrashCase {
         let plan = plan(&further);
         let steps = plan.steps.len();
         rig.registry.change(|memory| memory.plan = Some(plan));
+        // An agent that sees in its watch that its report was taken does not wait for the answer.
+        rig.replicas[0].faults.lags_with_report.store(place == "agent.report.after_answer", Ordering::SeqCst);
         let agent = AgentProcess::start(&rig, &format!("{place}=abort*{hit}"));
         let word = format!("story-{}", uuid::Uuid::new_v4().simple());
         Self { place, steps, agent, rig, word, deaths: 0 }
@@ -93,6 +96,7 @@ impl CrashCase {
             assert_eq!(status.signal(), Some(6), "{}: the agent ended with {status}", self.place);
             self.deaths += 1;
             assert_eq!(self.deaths, 1, "{}: the agent that came after died too", self.place);
+            self.rig.lag(false);
             self.agent = AgentProcess::start(&self.rig, "");
         }
     }

@@ -66,6 +66,8 @@ pub(crate) struct Faults {
     pub(crate) silent: AtomicBool,
     /// Watches stay at the revision where they are.
     pub(crate) lags: AtomicBool,
+    /// Watches begin to lag with a report, so that the agent learns of its effect by the answer.
+    pub(crate) lags_with_report: AtomicBool,
     /// It is of a version without streams.
     pub(crate) knows_no_streams: AtomicBool,
     /// Calls served.
@@ -336,6 +338,9 @@ impl AgentService for Service {
     async fn report_cleaning(&self, request: Request<v1::ReportCleaningRequest>) -> Answer<v1::ReportCleaningResponse> {
         self.enter().await;
         let asked = request.into_inner();
+        if self.faults.lags_with_report.swap(false, Ordering::SeqCst) {
+            self.faults.lags.store(true, Ordering::SeqCst);
+        }
         let revision = self.registry.change(|memory| {
             memory.reports.push(asked.clone());
             if memory.session.is_none_or(|(_, session)| session != asked.session) {
