@@ -49,6 +49,8 @@ use crate::worker::{AgentContext, HostCleaner, Workers};
 #[cfg(all(test, debug_assertions))]
 mod crashes;
 mod finish;
+#[cfg(all(test, debug_assertions))]
+mod oom_kills;
 #[cfg(test)]
 mod tests;
 

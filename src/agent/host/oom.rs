@@ -7,6 +7,9 @@
 //! What counts here begins anew when the registry has accepted a receipt, and when an operator resumes the worker, who has
 //! looked at it then; not with a retry of the pool's, which would only wait until it is forgotten.
 //!
+//! The answer to a report may never be heard: it is lost, the watch overtakes it, or the agent dies. So what a receipt says is
+//! noted before it is sent, and the next run takes it for accepted if the worker has been on offer since.
+//!
 //! ```text
 //! <state>/oom/<pool.worker>.json    the boot, the host's count that was accepted, and kills in groups that may be gone
 //! ```
@@ -45,6 +48,9 @@ struct OomRecord {
     jobs: BTreeMap<u64, u64>,
     /// The run that was accepted last.
     run: u64,
+    /// The last run, if its receipt has kills, and those of the host in it.
+    #[serde(default)]
+    reported: Option<(u64, u64)>,
     /// The host's count, and the last kill's record, when the kernel's log was read last.
     #[serde(default)]
     looked: (u64, u64),
@@ -63,6 +69,12 @@ pub struct OomKills {
     pub host: Option<u64>,
     /// In the worker's jobs.
     pub worker: Option<u64>,
+}
+
+impl OomKills {
+    fn is_none(self) -> bool {
+        self.host.unwrap_or(0) == 0 && self.worker.unwrap_or(0) == 0
+    }
 }
 
 impl OomRecord {
@@ -126,22 +138,31 @@ impl OomRecord {
         }
     }
 
+    /// The last receipt was accepted if the worker was on offer or leased at its token or a later one, `passed`.
+    fn settle(&mut self, passed: u64) {
+        if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= passed) {
+            self.accept(run, OomKills { host: Some(host), worker: None });
+        }
+    }
+
     /// The mark in this boot: what was killed before is not accepted by a reboot, and the host counts from zero.
     fn in_boot(self, boot_id: String) -> Self {
         if self.boot_id == boot_id {
             self
         } else {
-            Self { boot_id, host: 0, looked: (0, 0), log_missed: false, overwritten: false, ..self }
+            let reported = self.reported.map(|(run, _)| (run, 0));
+            Self { boot_id, host: 0, reported, looked: (0, 0), log_missed: false, overwritten: false, ..self }
         }
     }
 }
 
 /// Before a run's steps, which remove the groups: notes what was killed in them. `resumed`: an operator has looked at the
-/// worker, and what was killed until now is over.
-pub fn begin(roots: &Roots, resumed: bool) -> io::Result<()> {
+/// worker, and what was killed until now is over. `passed`: the highest token at which it is known to have been on offer or leased.
+pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     let _writing = WRITING.lock();
     let (before, groups) = (read(roots)?, roots.groups()?);
     let mut mark = before.clone();
+    mark.settle(passed);
     let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, killed_in(group.path())?)));
     let mut host = host_count()?;
     if host.is_some_and(|host| mark.has_news(host)) && !counts_in_groups(roots) {
@@ -199,9 +220,19 @@ pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
+/// A receipt with these kills is about to be reported.
+pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
+    if kills.is_none() {
+        return Ok(());
+    }
+    let _writing = WRITING.lock();
+    let before = read(roots)?;
+    write(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
+}
+
 /// A receipt with these kills was accepted: they are over.
 pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
-    if kills.host.unwrap_or(0) == 0 && kills.worker.unwrap_or(0) == 0 {
+    if kills.is_none() {
         return Ok(());
     }
     let _writing = WRITING.lock();
@@ -304,6 +335,26 @@ mod tests {
         assert_eq!(mark.since(None).host, None, "a kernel that does not count");
     }
 
+    #[test]
+    fn a_receipt_was_accepted_if_the_worker_was_on_offer_after_it() {
+        let (jobs, reported) = (BTreeMap::from([(8, 1)]), Some((9, 2)));
+        let sent = OomRecord { boot_id: "a".to_owned(), host: 10, jobs, reported, ..OomRecord::default() };
+        let after = |mut mark: OomRecord, passed: &[u64], host| {
+            for passed in passed {
+                mark.settle(*passed);
+            }
+            let kills = mark.since(Some(host));
+            (kills.host.unwrap(), kills.worker.unwrap())
+        };
+        assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
+        assert_eq!(after(sent.clone(), &[9], 13), (1, 0), "what was killed after the receipt counts");
+        assert_eq!(after(sent.clone(), &[8, 12], 13), (3, 1), "another run came between");
+        assert_eq!(after(sent.clone().in_boot("b".to_owned()), &[9], 4), (4, 0), "the host counts from zero");
+        let mut answered = sent;
+        answered.accept(9, OomKills { host: Some(2), worker: Some(1) });
+        assert_eq!(after(answered, &[9], 13), (1, 0), "nothing is taken away twice");
+    }
+
     fn killed(number: u64, uid: u32) -> OomKill {
         OomKill { number, uid: Some(uid), group: None }
     }
@@ -355,7 +406,7 @@ mod tests {
     fn a_record_is_kept_beside_the_workers_folders_and_written_only_for_kills() {
         let bench = Bench::without(&["cgroup"]);
         let roots = &bench.roots;
-        begin(roots, false).unwrap();
+        begin(roots, false, 0).unwrap();
         assert_eq!(
             kills(roots).unwrap(),
             OomKills { host: Some(0), worker: Some(0) },
@@ -365,7 +416,7 @@ mod tests {
         assert!(!file.starts_with(roots.folder()), "cleaning empties that");
         let written = || fs::metadata(&file).unwrap().modified().unwrap();
         let first = written();
-        begin(roots, false).unwrap();
+        begin(roots, false, 0).unwrap();
         accept(roots, 3, OomKills { host: Some(0), worker: None }).unwrap();
         assert_eq!(written(), first);
         // Half of what an answer takes away; the kernel's own count cannot be raised here.

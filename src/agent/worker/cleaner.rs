@@ -5,10 +5,12 @@
 //!
 //! Never here: the steps, see `cleanup`; whether the run is still wanted, see `state`.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind;
 use tokio::sync::Notify;
@@ -39,6 +41,9 @@ pub trait Cleaner: Send + Sync + 'static {
     /// The registry has accepted the run's receipt: the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
+    /// The worker was on offer or leased at this token, so the receipt before was accepted, also if no answer has said so.
+    fn passed(&self, _worker: &str, _token: u64) {}
+
     /// The worker is never leased again.
     fn retired(&self, _worker: &str) {}
 
@@ -63,6 +68,8 @@ pub(crate) struct HostCleaner {
     deletes: Arc<Notify>,
     caches: Arc<Tending>,
     templates: Arc<Templates>,
+    /// The highest token at which each worker was on offer or leased.
+    passed: Mutex<HashMap<String, u64>>,
 }
 
 impl HostCleaner {
@@ -74,7 +81,7 @@ impl HostCleaner {
         let caches = Arc::new(Tending::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
         let templates = Templates::new(host, &deletes, tasks, stop);
-        Arc::new(Self { host: Arc::clone(host), deletes, caches, templates })
+        Arc::new(Self { host: Arc::clone(host), deletes, caches, templates, passed: Mutex::default() })
     }
 }
 
@@ -89,6 +96,7 @@ impl Cleaner for HostCleaner {
         let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED);
         let (job, deletes, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletes), Arc::clone(&self.caches));
         let templates = Arc::clone(&self.templates);
+        let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {
             let roots =
                 roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's folder")).ok()?;
@@ -117,13 +125,18 @@ impl Cleaner for HostCleaner {
                 if was_left && let Err(error) = folders::caches::drop_all(&looked) {
                     tracing::warn!(worker = looked.worker(), %error, "cannot drop the worker's caches");
                 }
-                oom::begin(&looked, resumed)
+                oom::begin(&looked, resumed, passed)
             });
             if let Err(error) = decided.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
             let receipt = cleanup::run_with(&plan, &target, Some(&templates), cancel.clone()).await;
+            if let Ok(receipt) = &receipt
+                && let Err(error) = oom::report(&roots, run, kills_in(receipt))
+            {
+                tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
+            }
             if !cancel.is_cancelled()
                 && receipt.as_ref().is_ok_and(is_clean)
                 && let Err(error) = make_root_ahead(&templates, &plan, &target)
@@ -156,9 +169,7 @@ impl Cleaner for HostCleaner {
     }
 
     fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {
-        let Some(measures) = &receipt.measures else { return };
-        let kills = oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
-        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, kills));
+        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, kills_in(receipt)));
         if let Err(error) = noted {
             tracing::warn!(
                 worker,
@@ -167,6 +178,18 @@ impl Cleaner for HostCleaner {
             );
         }
     }
+
+    fn passed(&self, worker: &str, token: u64) {
+        let mut passed = self.passed.lock();
+        let known = passed.entry(worker.to_owned()).or_default();
+        *known = token.max(*known);
+    }
+}
+
+fn kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
+    let of =
+        |measures: &v1::Measures| oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
+    receipt.measures.as_ref().map(of).unwrap_or_default()
 }
 
 /// Whether every step was done, on a worker that no job has declared unfit.

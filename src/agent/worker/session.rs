@@ -424,6 +424,9 @@ impl SessionManager {
                 );
                 continue;
             };
+            if let Some(token) = Assignment::passed(message) {
+                self.workers.context().cleaner.passed(&handle.name, token);
+            }
             let assignment = Assignment::from_wire(message);
             tracing::debug!(worker = handle.name, revision, token = assignment.token, "assignment seen");
             handle.send(Input::Assigned { session: opened.session, revision, assignment });

@@ -122,6 +122,16 @@ impl Assignment {
         };
         Assignment { token: message.token, kind }
     }
+
+    /// The highest token at which this shows the worker to have been on offer or leased: only an accepted receipt leads there.
+    pub fn passed(message: &v1::Assignment) -> Option<u64> {
+        use v1::worker::State;
+        match message.state() {
+            State::Ready | State::Available | State::Busy => Some(message.token),
+            // A watch may leave out the states between two runs.
+            _ => message.run.as_ref().map(|run| run.epoch),
+        }
+    }
 }
 
 impl RunPhase {

@@ -1,0 +1,100 @@
+//! Out-of-memory kills are in receipts until one is accepted, and in none after it, whether or not the agent hears the answer.
+//!
+//! The kill is put into the worker's record: no test may run its host out of memory.
+
+use std::sync::atomic::Ordering;
+
+use remuda_wire::v1;
+use remuda_wire::v1::worker::State;
+
+use crate::fake::{AgentProcess, Rig, eventually};
+use crate::worker::state::Assignment;
+
+const W1: &str = "pools/ci/workers/w-1";
+
+/// An agent with these failpoints, one of whose jobs was killed.
+async fn after_a_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
+    let folder = rig.home.path().join("state/oom");
+    let agent = AgentProcess::start(rig, failpoints);
+    rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
+    // Above the count of any host, so that the kills of others are none of the worker's.
+    let host = u64::from(u32::MAX);
+    let boot_id = crate::os::process::boot_id().unwrap();
+    let record = serde_json::json!({ "boot_id": boot_id, "host": host, "jobs": { "1": 1 }, "run": 0 });
+    std::fs::create_dir_all(&folder).unwrap();
+    crate::os::record::write_unsynced(&folder.join("ci.w-1.json"), &record).unwrap();
+    agent
+}
+
+/// The worker's kills in the first receipt of this run or a later one.
+async fn kills_from(rig: &Rig, run: u64) -> Option<u64> {
+    rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
+    let memory = rig.registry.memory.lock();
+    let report = memory.reports.iter().find(|report| report.run >= run).unwrap();
+    report.receipt.as_ref().unwrap().measures.as_ref().unwrap().oom_kills_worker
+}
+
+/// Leases the worker and has it returned; the run.
+fn next_return(rig: &Rig) -> u64 {
+    let epoch = rig.registry.lease(W1, b"s");
+    rig.registry.change(|memory| {
+        let run = memory.assign(W1, "RETURNED");
+        memory.assignments.get_mut(W1).unwrap().run.as_mut().unwrap().epoch = epoch;
+        run
+    })
+}
+
+/// Waits for the agent's death, and starts the next.
+async fn next_agent(rig: &Rig, agent: AgentProcess) -> AgentProcess {
+    let agent = parking_lot::Mutex::new(agent);
+    eventually("the agent dies", || agent.lock().ended().is_some()).await;
+    rig.lag(false);
+    let next = AgentProcess::start(rig, "");
+    rig.registry.until("another session", |memory| memory.opens.iter().any(|open| open.incarnation > 1)).await;
+    next
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_accepted_kill_is_not_the_next_jobs_when_the_answer_is_lost() {
+    let rig = Rig::new(1).await;
+    rig.replicas[0].faults.lose_reports.store(usize::MAX, Ordering::SeqCst);
+    let agent = after_a_kill(&rig, "").await;
+    assert_eq!(kills_from(&rig, rig.registry.assign(W1)).await, Some(1));
+    assert_eq!(kills_from(&rig, next_return(&rig)).await, Some(0));
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_accepted_kill_is_not_the_next_jobs_when_the_agent_dies_over_the_answer() {
+    let rig = Rig::new(1).await;
+    rig.replicas[0].faults.lags_with_report.store(true, Ordering::SeqCst);
+    let agent = after_a_kill(&rig, "agent.report.after_answer=abort*1").await;
+    assert_eq!(kills_from(&rig, rig.registry.assign(W1)).await, Some(1));
+    let agent = next_agent(&rig, agent).await;
+    assert_eq!(kills_from(&rig, next_return(&rig)).await, Some(0));
+    agent.stop();
+}
+
+#[test]
+fn only_a_worker_on_offer_or_a_lease_shows_that_a_receipt_was_accepted() {
+    let passed = |state: State, run| {
+        Assignment::passed(&v1::Assignment { state: state.into(), token: 9, run, ..Default::default() })
+    };
+    for state in [State::Ready, State::Available, State::Busy] {
+        assert_eq!(passed(state, None), Some(9), "{state:?}");
+    }
+    for state in [State::Maintenance, State::Lost, State::Retired, State::Unspecified] {
+        assert_eq!(passed(state, None), None, "{state:?}");
+    }
+    assert_eq!(passed(State::Cleaning, Some(v1::RunAssignment { run: 9, epoch: 8, ..Default::default() })), Some(8));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_whose_receipt_never_arrived_is_in_the_next_one() {
+    let rig = Rig::new(1).await;
+    let agent = after_a_kill(&rig, "agent.report.before_send=abort*1").await;
+    let run = next_return(&rig);
+    let agent = next_agent(&rig, agent).await;
+    assert_eq!(kills_from(&rig, run + 1).await, Some(1));
+    agent.stop();
+}
