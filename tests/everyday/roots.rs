@@ -30,7 +30,9 @@ fn a_job_is_root_of_a_machine_of_its_own() -> Result<()> {
         ),
         (
             "a shell has a terminal with a name, and job control",
-            "typed \"remuda shell -- sh -ic 'tty; echo tty > /dev/tty; set -o | grep monitor'\" | tr -s ' ' | grep -ao '/dev/pts/0\\|^tty\\|monitor on'",
+            // Its input stays open: at its end `script` types a key, whose echo may come before any line.
+            "when '[ -e ended ]' | (typed \"remuda shell -- sh -ic 'tty; echo tty > /dev/tty; set -o | grep monitor'\"; touch ended) |
+                tr -s ' ' | grep -ao '/dev/pts/0\\|^tty\\|monitor on'",
             "/dev/pts/0\ntty\nmonitor on\n",
         ),
         (
