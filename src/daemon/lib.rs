@@ -1,4 +1,4 @@
-//! What replicas and agents have in common: settings in layers, logs, atomic writes, failpoints for tests,
+//! What replicas and agents have in common: settings in layers, logs, atomic writes, file locks, failpoints for tests,
 //! panics that are caught, and text and file names of users.
 //!
 //! Each process has a schema of its own and a struct that the schema fills.
@@ -12,6 +12,7 @@ pub mod failpoint;
 pub mod files;
 pub mod hidden;
 pub mod in_place;
+pub mod locked_file;
 pub mod log;
 pub mod parent;
 pub mod settings;

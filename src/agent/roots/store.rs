@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use prost::Message as _;
+use remuda_daemon::locked_file::LockedFile;
 use remuda_wire::v1::RootSettings;
 use serde::{Deserialize, Serialize};
 
@@ -70,10 +71,10 @@ pub(super) fn key(settings: &RootSettings) -> String {
 }
 
 /// The right to make and to remove templates with this key; none while another has it.
-pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<File>> {
+pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile>> {
     let lock = File::options().append(true).create(true).open(folder.join(format!("{key}.lock")))?;
     match lock.try_lock() {
-        Ok(()) => Ok(Some(lock)),
+        Ok(()) => Ok(Some(LockedFile(lock))),
         Err(fs::TryLockError::WouldBlock) => Ok(None),
         Err(fs::TryLockError::Error(error)) => Err(error),
     }

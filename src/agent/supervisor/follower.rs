@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
@@ -26,7 +27,7 @@ pub(crate) struct Follower {
     /// The next byte to read.
     offset: u64,
     /// The segment that has it or will have it: where it begins, and the file, which is locked.
-    segment: Option<(u64, File)>,
+    segment: Option<(u64, LockedFile)>,
 }
 
 impl Follower {
@@ -97,21 +98,22 @@ impl Follower {
 }
 
 /// The segment, locked against being dropped; `None`: it was dropped before.
-fn locked(path: &Path) -> io::Result<Option<File>> {
+fn locked(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
     file_lock::lock(&file, Lock::Shared, limits::LOCKED)?;
+    let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
 /// The segment, if no reader follows it; none can begin to before the lock is released.
-pub(super) fn unfollowed(path: &Path) -> io::Result<Option<File>> {
+pub(super) fn unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(file)),
+        Ok(()) => Ok(Some(LockedFile(file))),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -163,6 +165,21 @@ mod tests {
         assert_eq!(seen, [all.clone(), all]);
         drop((slow, fast));
         assert!(writer.room() > 0, "there is no follower");
+    }
+
+    #[test]
+    fn a_follower_that_is_gone_holds_up_no_writer_while_a_process_is_being_started() {
+        let folder = tempfile::tempdir().unwrap();
+        let stream = folder.path().join("out");
+        let mut writer = Writer::open(&stream, 10, 30).unwrap();
+        writer.append(&[0]);
+        let mut follower = Follower::new(stream, 0);
+        follower.next(1).unwrap().unwrap();
+        fill(&mut writer, &mut 1);
+        // As a child has it between `fork` and `exec`.
+        let _copy = follower.segment.as_ref().unwrap().1.try_clone().unwrap();
+        drop(follower);
+        assert!(writer.room() > 0);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
+use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -37,12 +38,13 @@ pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
         Err(TryLockError::WouldBlock) => return Ok(false),
         locked => locked?,
     }
+    let folder = LockedFile(folder);
     // Made beforehand, since the job may have used up the space for a new one.
-    if rustix::fs::renameat(&folder, "stop.ready", &folder, "stop").is_ok() {
+    if rustix::fs::renameat(&*folder, "stop.ready", &*folder, "stop").is_ok() {
         return Ok(true);
     }
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    match rustix::fs::openat(&folder, "stop", flags, Mode::RUSR | Mode::WUSR) {
+    match rustix::fs::openat(&*folder, "stop", flags, Mode::RUSR | Mode::WUSR) {
         // The job closed its folder or made it immutable. Without a right to write there, no job is taken on there either.
         Ok(_) | Err(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Ok(true),
         Err(error) => Err(error.into()),

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use remuda_client::LeaseKey;
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
+use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
 use super::source::Registration;
@@ -24,7 +25,7 @@ use crate::whole_file;
 #[derive(Debug)]
 pub(super) struct Store {
     folder: PathBuf,
-    _lock: File,
+    _lock: LockedFile,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -47,7 +48,7 @@ impl Store {
         let lock = files::make_private_folder(&folder).and_then(|()| File::create(folder.join("lock")));
         let lock = lock.map_err(|error| unusable(&error))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { folder, _lock: lock }),
+            Ok(()) => Ok(Self { folder, _lock: LockedFile(lock) }),
             Err(fs::TryLockError::WouldBlock) => Err(Failure::other(format!(
                 "another `remuda runners` has {}: stop that, or give this one a --state-dir of its own",
                 folder.display()

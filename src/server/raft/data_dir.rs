@@ -26,6 +26,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::files;
+use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -107,7 +108,7 @@ pub struct DataDir {
     /// The folder of the settings.
     root: PathBuf,
     /// Released by the kernel when the process ends, however it ends.
-    _lock: File,
+    _lock: LockedFile,
 }
 
 impl DataDir {
@@ -231,7 +232,7 @@ impl DataDir {
 }
 
 /// Locks the data folder for this process, and makes it if there is none.
-pub(super) fn take_lock(root: &Path) -> Result<File, DataDirError> {
+pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
     // Others on this machine must not read the state.
     files::make_private_folder(root).map_err(io_error("make the data folder"))?;
     refuse_root(root)?;
@@ -241,6 +242,7 @@ pub(super) fn take_lock(root: &Path) -> Result<File, DataDirError> {
         Err(fs::TryLockError::WouldBlock) => return Err(DataDirError::InUse(root.to_owned())),
         Err(fs::TryLockError::Error(error)) => return Err(io_error("lock the data folder")(error)),
     }
+    let lock = LockedFile(lock);
     end_recovery(root).map_err(io_error("end a recovery"))?;
     Ok(lock)
 }

@@ -22,12 +22,12 @@ mod recover;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
+use remuda_daemon::locked_file::LockedFile;
 use remuda_registry::{ClockBehind, ClusterId, NewCluster, Revision, State};
 use remuda_transport::Dialer;
 
@@ -132,7 +132,7 @@ pub enum NewClusterError {
 
 impl FirstReplica {
     /// Takes the data folder.
-    fn lock(&self) -> Result<File, NewClusterError> {
+    fn lock(&self) -> Result<LockedFile, NewClusterError> {
         Ok(take_lock(&self.data_dir).map_err(|error| error.at(&self.data_dir))?)
     }
 
@@ -170,12 +170,15 @@ struct Predecessor {
     last: Option<LogId>,
     term: u64,
     /// Of the data folder.
-    lock: File,
+    lock: LockedFile,
 }
 
 impl Predecessor {
     /// Makes it a cluster of one replica, whose folder is complete then.
-    async fn renew(mut self, replica: &FirstReplica) -> Result<(UnfinishedFolder, File, Successor), NewClusterError> {
+    async fn renew(
+        mut self,
+        replica: &FirstReplica,
+    ) -> Result<(UnfinishedFolder, LockedFile, Successor), NewClusterError> {
         let cluster = uuid::Uuid::new_v4().to_string();
         let newest_ms = self.state.group().wall_ms;
         let told = replica.lost.map(|lost| u64::try_from(lost.as_millis()).unwrap_or(u64::MAX));
