@@ -1,6 +1,6 @@
 //! Out-of-memory kills are in receipts until one is accepted, and in none after it, whether or not the agent hears the answer.
 //!
-//! The kill is put into the worker's record: no test may run its host out of memory.
+//! The kill is put into the worker's record: a real one takes root and the kernel's log, which all tests of a machine share.
 
 use std::sync::atomic::Ordering;
 
