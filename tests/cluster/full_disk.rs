@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 use crate::program;
-use crate::upgrade::releases::last_program;
+use crate::upgrade::releases::program_of;
 
 /// Room for a replica that has hardly begun, and for little more.
 const ROOM: &str = "size=48m";
@@ -133,7 +133,7 @@ fn a_job_that_fills_an_xfs_harms_only_itself() {
 /// What earlier releases made is copied on write, until a replica of this one has started with room.
 #[test]
 fn a_job_that_fills_a_btrfs_of_an_earlier_release_harms_only_itself() {
-    if let Some(program) = last_program() {
+    if let Some(program) = program_of("00c7b759") {
         a_job_that_fills_the_disk_harms_only_itself("btrfs", Some(program));
     }
 }

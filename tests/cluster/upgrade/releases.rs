@@ -27,9 +27,17 @@ pub(super) fn all() -> Vec<Release> {
     releases.collect()
 }
 
-/// The `remuda` of the last one, if it is on this machine.
-pub(crate) fn last_program() -> Option<&'static Path> {
-    all().pop().expect("there is an earlier release").program()
+/// Returns the releases that are older than the one with this name, the oldest first.
+pub(super) fn before(name: &str) -> Vec<Release> {
+    let mut releases = all();
+    let position = releases.iter().position(|release| release.name == name).expect("the release is listed");
+    releases.truncate(position);
+    releases
+}
+
+/// Returns the `remuda` executable of the release with this name, if it is on this machine.
+pub(crate) fn program_of(name: &str) -> Option<&'static Path> {
+    all().iter().find(|release| release.name == name).expect("the release is listed").program()
 }
 
 impl Release {

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
@@ -18,9 +19,6 @@ use crate::process::Process;
 use crate::program;
 use crate::stopped::load;
 use crate::terminal::Terminal;
-
-/// What the first release says before it ends.
-const TOO_OLD: &str = "feature level 3 is unknown";
 
 /// Runs a test on a cluster of this release, if this machine has it.
 fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
@@ -35,8 +33,12 @@ fn from_the_first(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<
 }
 
 fn from_each(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
-    for release in releases::all() {
-        from(&release, &test);
+    from_each_of(&releases::all(), test);
+}
+
+fn from_each_of(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
+    for release in releases {
+        from(release, &test);
     }
 }
 
@@ -93,7 +95,8 @@ async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Re
     process.upgrade(earlier.to_owned());
     process.start("")?;
     let status = process.ended(limits::WAIT).await?;
-    ensure!(!status.success() && process.tail().contains(TOO_OLD), "it ended with {status}: {}", process.tail());
+    let too_old = format!("feature level {FEATURE_LEVEL} is unknown");
+    ensure!(!status.success() && process.tail().contains(&too_old), "it ended with {status}: {}", process.tail());
     process.upgrade(program::path().to_owned());
     process.start("")
 }
@@ -116,7 +119,7 @@ fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
         }
         let now = status().await?;
         let levels: Vec<_> = now.replicas.iter().map(|replica| replica.feature_level_max).collect();
-        ensure!(now.feature_level == 3 && levels == [3, 3, 3], "{now:?}");
+        ensure!(now.feature_level == FEATURE_LEVEL && levels == [FEATURE_LEVEL; 3], "{now:?}");
         cluster.one_state().await?;
 
         let follower = in_order(cluster).await?[0];
@@ -126,16 +129,28 @@ fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
     });
 }
 
+/// Upgrades every replica under load, then raises the feature level to the newest one.
+async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
+    for replica in in_order(cluster).await? {
+        replace(cluster, replica, program::path(), earlier).await?;
+    }
+    Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
+    cluster.one_state().await?;
+    let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
+    ensure!(status.feature_level == FEATURE_LEVEL, "{status:?}");
+    Ok(())
+}
+
 #[test]
 fn replicas_of_the_last_release_are_upgraded_one_by_one() {
-    let last = releases::all().pop().expect("there is an earlier release");
-    from(&last, async |cluster, earlier| {
-        for replica in in_order(cluster).await? {
-            replace(cluster, replica, program::path(), earlier).await?;
-        }
-        Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
-        cluster.one_state().await
-    });
+    from(&releases::all().pop().expect("there is an earlier release"), upgrade_all);
+}
+
+#[test]
+#[ignore = "long; make upgrades has it"]
+fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one() {
+    let releases = releases::all();
+    from_each_of(&releases[1..releases.len() - 1], upgrade_all);
 }
 
 #[test]
@@ -276,7 +291,7 @@ fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
 
 #[test]
 fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
-    from_each(async |cluster, _| {
+    from_each_of(&releases::before("382ab7a2"), async |cluster, _| {
         let terminal = Terminal::of(cluster)?;
         let (project, file) = (cluster.folder().join("shop"), cluster.folder().join("pools.toml"));
         std::fs::create_dir(&project)?;
