@@ -3,8 +3,13 @@
 //! This is the only crate that knows both shapes. Selectors and resource names are parsed here, so that the registry
 //! sees syntax trees and ids, and every other crate sees either messages or the registry's own types.
 //!
+//! Messages gain fields and enums gain variants from one release to the next. Build a message with `..Default::default()`, and
+//! give every `match` on an enum a wildcard arm, so that your program keeps compiling.
+//!
 //! Never here: decisions, IO, clocks.
 
+// Replicas use this module. Its signatures follow the registry's types, so it is not meant for client programs.
+#[doc(hidden)]
 pub mod convert;
 pub mod execution_endpoint;
 pub mod json;

@@ -61,6 +61,11 @@ pub enum SelectorError {
     },
 }
 
+/// Formats a selector as people write it: `a=b` for one value, `a in (b,c)` for several.
+pub fn shown(selector: &Selector) -> String {
+    selector.typed()
+}
+
 type Parsed<T> = Result<T, ErrMode<ContextError>>;
 
 /// Parses a selector.

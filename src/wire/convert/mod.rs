@@ -39,6 +39,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::selector;
 
+/// The name of [`failure_policy`] in release 0.1.0.
+pub mod fault {
+    pub use super::failure_policy::*;
+}
+
 /// Bounds of what a message may hold.
 pub mod limits {
     /// Who asks, in characters.

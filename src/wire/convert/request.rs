@@ -66,7 +66,7 @@ pub fn mark_of<T: Serialize>(
 
 /// The mark of a request, or `None` for one that is not safe to retry. `effect` is what was asked: everything that
 /// decides the effect, as it was sent. Without it the options are only checked.
-pub(super) fn mark_in(
+pub fn mark_in(
     found: &mut Violations,
     field: &str,
     options: Option<&v1::RequestOptions>,

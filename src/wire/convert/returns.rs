@@ -26,6 +26,9 @@ pub struct ReturnParts<'a> {
     pub now: LogTime,
 }
 
+/// The name of [`ReturnParts`] in release 0.1.0.
+pub type Parts<'a> = ReturnParts<'a>;
+
 /// A return as a message has it.
 pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;

@@ -28,6 +28,12 @@ pub struct WorkerContext {
     pub now: LogTime,
 }
 
+/// The name of [`WorkerContext`] in release 0.1.0.
+pub type Beside = WorkerContext;
+
+/// The name of [`OperatorRequest`] in release 0.1.0.
+pub type OrderIn<'a> = OperatorRequest<'a>;
+
 /// A state as a message has it.
 pub const fn state_out(state: StateKind) -> v1::worker::State {
     match state {
