@@ -2,6 +2,7 @@
 //!
 //! Never here: changes of the membership (`members`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use remuda_client::{Client, Error, Outcome, Patience};
@@ -9,17 +10,20 @@ use remuda_wire::reasons;
 use remuda_wire::v1::health_check::Result::Failed;
 use remuda_wire::v1::{
     FinishUpgradeRequest, GetClusterStatusRequest, GetClusterStatusResponse, HealthCheck, TransferLeaderRequest,
+    WhoAmIRequest,
 };
 
 use crate::args::{ClusterCommand, Context};
 use crate::cells::word;
 use crate::failure::Failure;
-use crate::{members, output};
+use crate::{members, output, streams};
 
 /// Twice what a replica takes at most for handing over.
 const TRANSFER: Duration = Duration::from_secs(15);
 /// Three times what a replica takes at most for asking all others.
 const FINISH_UPGRADE: Duration = Duration::from_secs(20);
+/// How long `cluster status` waits for each endpoint to tell its cluster id. A host that is down delays the command by this much.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The feature level that has brought caches and teams.
 pub(crate) const CACHES_LEVEL: u32 = 3;
@@ -53,6 +57,12 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
                 status = of_leader;
             }
             output::print(context.output, &status)?;
+            if let Some(problem) = mixed_clusters(context, &client).await {
+                if args.check {
+                    return Err(Failure::Unhealthy(problem));
+                }
+                streams::note(format_args!("remuda: {problem}"));
+            }
             judge(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
@@ -67,6 +77,31 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
             output::print(context.output, &answered.answer)
         }
     }
+}
+
+/// Asks each endpoint for its cluster id, and describes the problem if the ids differ.
+async fn mixed_clusters(context: &Context, client: &Client) -> Option<String> {
+    let urls = client.endpoints().urls();
+    let mut requests = tokio::task::JoinSet::new();
+    for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
+        let client = context.client_of(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
+        requests.spawn(async move {
+            let cluster = match client.ask_with(Patience::once(IDENTIFY_TIMEOUT), WhoAmIRequest {}).await {
+                Ok(response) => response.answer.header?.cluster_id,
+                Err(error) => error.fact("cluster_id")?.to_owned(),
+            };
+            (!cluster.is_empty()).then_some((cluster, url))
+        });
+    }
+    let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (cluster, url) in requests.join_all().await.into_iter().flatten() {
+        clusters.entry(cluster).or_default().push(url);
+    }
+    let places: Vec<_> = clusters.iter().map(|(cluster, urls)| format!("{cluster} at {}", urls.join(", "))).collect();
+    (places.len() > 1).then(|| {
+        let places = places.join("; ");
+        format!("the endpoints belong to different clusters ({places}), so a command may act on any of them; correct --endpoints")
+    })
 }
 
 /// What the checks found, each with what to do below it; empty if all passed.

@@ -215,7 +215,7 @@ impl Client {
         let window = requests::limits::WINDOW;
         let ticket = if wait.is_zero() { self.ticket(window).await } else { self.separate_ticket(window).await };
         let ticket = ticket.map_err(Next::Failed)?;
-        let secret = Secret::random_of(&self.inner.cluster.lock());
+        let secret = Secret::random_of(&self.inner.endpoints.cluster());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket leaves only when the acquire has ended");

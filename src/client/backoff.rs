@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use crate::error::Error;
+
 /// The pauses of one series of tries.
 #[derive(Debug, Clone)]
 pub struct Backoff {
@@ -32,9 +34,74 @@ impl Backoff {
     }
 }
 
+/// The pauses between rounds of attempts at all replicas.
+///
+/// A crashed leader has a successor within tens of milliseconds, so the first pauses are very short. They grow by half each
+/// round, which limits a call to about a dozen rounds in the first second of an outage and a few per second after that.
+#[derive(Debug, Clone)]
+pub(crate) struct RoundBackoff {
+    bound: Duration,
+}
+
+impl Default for RoundBackoff {
+    fn default() -> Self {
+        Self { bound: Self::FIRST }
+    }
+}
+
+impl RoundBackoff {
+    const FIRST: Duration = Duration::from_millis(5);
+    /// A leader whose host has vanished is replaced within about a second. Longer pauses would only add to that.
+    const MAX: Duration = Duration::from_millis(500);
+    /// The reasons that replicas give while the leader changes.
+    const ELECTION: [&str; 7] =
+        ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
+
+    /// Returns the pause after a round in which `error` was the most telling failure.
+    ///
+    /// A delay that the replica suggests is only an upper limit during an election. Otherwise the replica is overloaded, and the
+    /// delay applies from the first round.
+    pub(crate) fn pause(&mut self, error: Option<&Error>) -> Duration {
+        let is_election = error.is_some_and(|error| Self::ELECTION.contains(&error.reason()));
+        let limit = match error.and_then(Error::retry_after) {
+            Some(suggested) if is_election => suggested.min(self.bound),
+            Some(suggested) => suggested.min(Self::MAX),
+            None => self.bound,
+        };
+        self.bound = self.bound.mul_f64(1.5).min(Self::MAX);
+        limit.mul_f64(rand::random_range(0.5..1.0))
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
+    use tonic::{Code, Status};
+    use tonic_types::{ErrorDetails, StatusExt as _};
+
     use super::*;
+
+    fn unavailable(reason: &str) -> Error {
+        let mut details = ErrorDetails::new();
+        details.set_error_info(reason, crate::DOMAIN, HashMap::new()).set_retry_info(Some(Duration::from_millis(200)));
+        Error::from_status(&Status::with_error_details(Code::Unavailable, "", details))
+    }
+
+    #[test]
+    fn rounds_start_quickly_and_slow_down_in_a_long_outage() {
+        for error in [None, Some(unavailable("NO_LEADER"))] {
+            let mut backoff = RoundBackoff::default();
+            let pauses: Vec<_> = (0..30).map(|_| backoff.pause(error.as_ref())).collect();
+            assert!(pauses[..4].iter().sum::<Duration>() < Duration::from_millis(41), "{pauses:?}");
+            assert!(pauses[10..].iter().all(|pause| (100..=500).contains(&pause.as_millis())), "{pauses:?}");
+        }
+    }
+
+    #[test]
+    fn an_overloaded_replica_gets_the_delay_that_it_suggests() {
+        assert!(RoundBackoff::default().pause(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100));
+    }
 
     #[test]
     fn pauses_are_random_parts_of_bounds_that_double_up_to_a_limit() {

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use remuda_wire::v1::{GetTimeRequest, GetTimeResponse};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
@@ -43,8 +42,6 @@ pub(crate) struct Inner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<Requests>,
     pub(crate) leases: Leases,
-    /// Id of the cluster, once it has answered.
-    pub(crate) cluster: Mutex<String>,
     /// Ends the background renewal.
     pub(crate) closed: CancellationToken,
 }
@@ -88,7 +85,6 @@ impl Client {
             clock: LogClock::default(),
             requests: Requests::new(),
             leases: Leases::default(),
-            cluster: Mutex::default(),
             closed: CancellationToken::new(),
         };
         Self::of(Arc::new(inner))
@@ -266,12 +262,7 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let answered = retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await?;
-        // Any answer may be the one that has told log time, and then none is asked for before an acquire.
-        if let Some(header) = answered.answer.header().filter(|header| !header.cluster_id.is_empty()) {
-            self.inner.cluster.lock().clone_from(&header.cluster_id);
-        }
-        Ok(answered)
+        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await
     }
 
     /// A new request id, good for `window` of log time from now on.

@@ -81,6 +81,11 @@ impl Connections {
         Self { route, leases: none(), waits: none(), watches: none(), others: none() }
     }
 
+    /// Returns how many TCP connections to this replica have closed or failed.
+    pub(crate) fn closed(&self) -> u64 {
+        self.route.closed_connections()
+    }
+
     /// The connection for a call, made when it is first used. Needs a tokio runtime.
     pub(crate) fn take(&mut self, purpose: Purpose) -> (Channel, InUse) {
         let open = match purpose {

@@ -2,7 +2,8 @@
 //!
 //! Any replica serves any call, so the leader is only the shortest way. It is learned from the hints that answers and
 //! errors carry; a hint may name an endpoint that was not configured, which is then added, unless the set is fixed. A sticky
-//! set follows no hints: its owner is one of thousands, which spread over the replicas in this way.
+//! set follows no hints: its owner is one of thousands, which spread over the replicas in this way. An added endpoint may lead to a
+//! different cluster, so `identity.rs` checks it before it is used.
 //!
 //! Invariants
 //! * A hint of an older term never replaces a newer one.
@@ -11,6 +12,7 @@
 //!
 //! Never here: sending, or deciding when to try again; which connection carries a call, see `connections.rs`.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,6 +22,7 @@ use tonic::transport::Channel;
 
 use crate::connections::{Connections, InUse, Purpose};
 use crate::error::Error;
+use crate::identity::{CheckLock, Identity, Sender};
 use crate::private::transport_is_private;
 use crate::route::{Route, SOCKET, normal};
 use crate::token::{Credentials, Header};
@@ -32,6 +35,9 @@ mod limits {
     pub(super) const ENDPOINTS: usize = 32;
     /// An endpoint that failed is passed over for this long while there are others: about one election.
     pub(super) const PASSED_OVER: Duration = Duration::from_secs(1);
+    /// A learned address that has never responded is passed over for this long. It is probably private to the cluster's network,
+    /// and each attempt to connect would delay a call.
+    pub(super) const NEVER_REACHED: Duration = Duration::from_secs(60);
     /// Bytes of an HTTP/2 frame from an agent, which has as many for those that it gets. Those of 16 KiB, which are usual, make
     /// more work than what is in them.
     pub(super) const FRAME: u32 = 128 << 10;
@@ -48,6 +54,7 @@ pub struct Endpoints {
 #[derive(Debug)]
 struct Set {
     members: Vec<Member>,
+    identity: Identity,
     /// Makes all connections, also to replicas that hints have named; without it they are plain text.
     dialer: Option<Dialer>,
     /// Hints add no endpoint.
@@ -66,11 +73,36 @@ struct Member {
     url: String,
     connections: Connections,
     failed: Option<Instant>,
+    check: Arc<CheckLock>,
+}
+
+impl Set {
+    /// Returns `true` if `member` is known to belong to another cluster.
+    fn is_foreign(&self, member: &Member) -> bool {
+        self.identity.is_foreign(&member.url, member.connections.closed())
+    }
+
+    /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
+    fn is_preferred(&self, member: &Member, now: Instant) -> bool {
+        let has_recovered = |failed| {
+            let wait = if self.identity.is_accepted(&member.url) { limits::PASSED_OVER } else { limits::NEVER_REACHED };
+            now.saturating_duration_since(failed) > wait
+        };
+        member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
+    }
+
+    /// Forgets the leader and the learned endpoints, after the client has moved to another cluster.
+    fn forget_learned(&mut self, except: &str) {
+        self.members.retain(|member| member.url == except || self.identity.is_configured(&member.url));
+        self.next = self.members.iter().position(|member| member.url == except).unwrap_or(0);
+        self.leader = None;
+        self.leader_term = 0;
+    }
 }
 
 impl Member {
     fn new(url: String, dialer: Option<&Dialer>) -> Result<Self, Error> {
-        Ok(Self { connections: Connections::new(Route::to(&url, dialer)?), url, failed: None })
+        Ok(Self { connections: Connections::new(Route::to(&url, dialer)?), url, failed: None, check: Arc::default() })
     }
 
     fn take(&mut self, purpose: Purpose) -> (Chosen, InUse) {
@@ -125,7 +157,8 @@ impl Endpoints {
         let next = rand::random_range(0..members.len());
         // Whoever is trusted at a replica's own socket is not at the others' ports.
         let fixed = members.iter().any(|member| member.url.starts_with(SOCKET));
-        let set = Set { members, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
+        let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
+        let set = Set { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
 
@@ -166,24 +199,32 @@ impl Endpoints {
         self
     }
 
-    /// The URLs, configured and learned.
+    /// Returns the configured URLs, and the learned ones that have shown the id of the client's cluster.
     pub fn urls(&self) -> Vec<String> {
-        self.set.lock().members.iter().map(|m| m.url.clone()).collect()
+        let set = self.set.lock();
+        set.members.iter().map(|m| &m.url).filter(|url| set.identity.is_accepted(url)).cloned().collect()
     }
 
     /// The leader's URL as the newest hint has it, unless it has failed since.
     pub fn leader(&self) -> Option<String> {
         let set = self.set.lock();
-        set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone())
+        set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone()).filter(|url| set.identity.is_accepted(url))
     }
 
     /// Chooses among those whose URL is not in `tried`: the leader, else in turn one that has not failed of late, else
     /// one that has. None when all were tried. Needs a tokio runtime.
     pub fn choose(&self, tried: &[String]) -> Option<Chosen> {
-        Some(self.choose_for(Purpose::Other, tried)?.0)
+        // The caller cannot check an endpoint, so it gets none that needs a check.
+        let mut excluded = tried.to_vec();
+        let set = self.set.lock();
+        let unusable = set.members.iter().filter(|m| !set.identity.is_accepted(&m.url) || set.is_foreign(m));
+        excluded.extend(unusable.map(|m| m.url.clone()));
+        drop(set);
+        Some(self.choose_for(Purpose::Other, &excluded)?.0)
     }
 
-    /// The same with a connection for a call of this kind, which counts the call until the second part is dropped.
+    /// The same with a connection for a call of this kind, which counts the call until the second part is dropped. The endpoint
+    /// must pass [`check`](crate::identity::check) before it is used.
     pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InUse)> {
         self.choose_at(purpose, tried, Instant::now())
     }
@@ -191,14 +232,18 @@ impl Endpoints {
     fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InUse)> {
         let mut set = self.set.lock();
         let untried = |m: &Member| !tried.contains(&m.url);
-        let well = |m: &Member| m.failed.is_none_or(|f| now.saturating_duration_since(f) > limits::PASSED_OVER);
+        let well = |m: &Member| set.is_preferred(m, now);
         let count = set.members.len();
         let in_turn = |i: usize| (set.next + i) % count;
         let place = set
             .leader
             .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && well(m)))
             .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && well(&set.members[i])))
-            .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i])))?;
+            .or_else(|| {
+                let untried = (0..count).map(in_turn).filter(|&i| untried(&set.members[i]));
+                untried
+                    .min_by_key(|&i| (set.is_foreign(&set.members[i]), !set.identity.is_accepted(&set.members[i].url)))
+            })?;
         if set.leader != Some(place) {
             set.next = if set.sticky { place } else { (place + 1) % count };
         }
@@ -207,7 +252,8 @@ impl Endpoints {
 
     /// The endpoint with this URL, if it is in the set. Needs a tokio runtime.
     pub fn at(&self, url: &str) -> Option<Chosen> {
-        Some(self.at_for(Purpose::Other, url)?.0)
+        let is_accepted = self.set.lock().identity.is_accepted(url);
+        self.at_for(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
     /// The same with a connection for a call of this kind, as in [`Endpoints::choose_for`].
@@ -234,6 +280,53 @@ impl Endpoints {
                 set.leader = None;
             }
         }
+    }
+
+    /// Returns the id of the client's cluster, or an empty string until a replica has responded.
+    pub(crate) fn cluster(&self) -> String {
+        self.set.lock().identity.cluster().to_owned()
+    }
+
+    /// Returns the lock for checking the cluster id of `url`, or `None` if no check is needed.
+    pub(crate) fn pending_check(&self, url: &str) -> Option<Arc<CheckLock>> {
+        let set = self.set.lock();
+        let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };
+        (!set.identity.is_verified(url, member.connections.closed())).then(|| Arc::clone(&member.check))
+    }
+
+    /// Records a message that `url` has just sent, and follows its hint. Returns `false` if it came from another cluster.
+    pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
+        let mut set = self.set.lock();
+        let Some(member) = set.members.iter().find(|m| m.url == url) else {
+            return sender.cluster == set.identity.cluster();
+        };
+        let closed = member.connections.closed();
+        let current = set.identity.cluster();
+        let is_different = !current.is_empty() && !sender.cluster.is_empty() && sender.cluster != current;
+        if !set.identity.record(url, closed, sender, Instant::now()) {
+            return false;
+        }
+        if is_different {
+            set.forget_learned(url);
+        }
+        drop(set);
+        self.follow(sender);
+        true
+    }
+
+    /// Records that the client's cluster has served a call whose response does not name it.
+    pub(crate) fn served(&self) {
+        self.set.lock().identity.record_served(Instant::now());
+    }
+
+    /// Follows the hint of a message and returns `true` if it came from the client's cluster. Unlike [`Endpoints::observe`], this
+    /// concludes nothing about the sender, so it suits messages of a stream, which may have been buffered for a long time.
+    pub(crate) fn follow(&self, sender: Sender<'_>) -> bool {
+        let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster();
+        if is_ours {
+            self.hint(sender.leader, sender.leader_term);
+        }
+        is_ours
     }
 
     /// Takes note of the leader, unless the hint is of an older term than the newest.

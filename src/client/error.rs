@@ -223,6 +223,13 @@ impl Error {
         self
     }
 
+    /// Appends an explanation to the message.
+    #[must_use]
+    pub(crate) fn with_note(mut self, note: &str) -> Self {
+        self.0.message = format!("{}: {note}", self.0.message);
+        self
+    }
+
     /// The same error with what is known of the effect of the whole call.
     #[must_use]
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {

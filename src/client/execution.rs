@@ -19,6 +19,7 @@ use remuda_wire::agent::v1::{
     SignalExecutionRequest, TerminalSize, WriteInputRequest, WriteInputResponse, attach_execution_response::Part,
     file_copy::Direction,
 };
+use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1::GetLeaseRequest;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
@@ -29,6 +30,7 @@ use crate::clock::deadline;
 use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
+use crate::private::is_loopback;
 use crate::retry::{Patience, is_transient};
 
 /// Bounds of executions.
@@ -425,9 +427,27 @@ impl Execution {
                 },
             };
             if !is_transient(&error) || Instant::now() >= until {
-                return Err(error);
+                return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
             self.again(&mut backoff, &error).await;
+        }
+    }
+
+    /// Extends the message if an agent at a loopback address denies a lease that the cluster still has. The lease names that
+    /// address as the worker's host sees it, so on another machine it can lead to an agent of a different cluster.
+    async fn explain_wrong_agent(&self, error: Error) -> Error {
+        let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
+        let agent = ExecutionEndpoint::parse(&self.reach.lock().endpoint);
+        let Some(agent) = agent.filter(|agent| is_denied && is_loopback(&agent.address)) else { return error };
+        let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
+        let response = self.client.ask_with(Patience::once(limits::ASK), request).await;
+        match response.ok().and_then(|response| response.answer.lease) {
+            Some(lease) if lease.epoch == self.key.epoch && !lease.interrupted => error.with_note(&format!(
+                "the cluster still has this lease, so {} probably leads to a different agent from this machine; \
+                 set `listen` and `advertise` of the worker's agent to an address that clients can reach",
+                agent.address
+            )),
+            _ => error,
         }
     }
 

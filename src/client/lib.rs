@@ -19,6 +19,9 @@
 //!
 //! For thousands of calls a second, send them over a shared stream: [`Client::streamed`].
 //!
+//! The messages and enums in [`wire`] grow with the protocol. Build a message with `..Default::default()`, and give every `match`
+//! on an enum a wildcard arm, so that your program compiles with later releases.
+//!
 //! Never here: storage, Raft, and anything else of the server's.
 
 /// The examples of the manual, so that they compile.
@@ -35,6 +38,7 @@ mod connections;
 pub mod endpoints;
 mod error;
 pub mod execution;
+mod identity;
 pub mod jobs;
 mod lease;
 mod name;

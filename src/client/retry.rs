@@ -2,10 +2,10 @@
 //!
 //! Every call of ours may be sent twice: reads have no effect, writes carry a request id, renewals and reports are
 //! fenced by what they name. So whatever goes wrong on the way is tried again, at once at every other endpoint, and
-//! once all were tried after a pause with full jitter. What a replica decided (a refusal, a bad field) is final.
+//! once all were tried after a pause (see `RoundBackoff`). What a replica decided (a refusal, a bad field) is final.
 //!
 //! ```text
-//!   send ──answer──────────────────────────────> done            pause: 0 .. min(500 ms, 20 ms * 2^round)
+//!   send ──answer──────────────────────────────> done
 //!    │└────a decision: NOT_FOUND, STALE_LEASE ──> error
 //!    └─────UNAVAILABLE, timeout, broken stream ─> next endpoint ──none left──> pause ──> all again
 //! ```
@@ -24,11 +24,12 @@ use remuda_wire::v1::ResponseHeader;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::backoff::Backoff;
+use crate::backoff::RoundBackoff;
 use crate::clock::{BootInstant, LogClock, deadline};
 use crate::connections::{InUse, Purpose};
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
+use crate::identity::{self, Sender, wrong_cluster};
 use crate::token::carrying;
 
 /// Bounds of trying again.
@@ -39,10 +40,6 @@ mod limits {
     pub(super) const TOTAL: Duration = Duration::from_secs(10);
     /// One attempt of such a call: a replica that does not answer for this long is stopped or cut off.
     pub(super) const ATTEMPT: Duration = Duration::from_millis(2_500);
-    /// The first pause: a leader that was stopped properly has a successor by then.
-    pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
-    /// The longest pause: a killed leader has a successor within about a second; longer pauses would only add to it.
-    pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
     /// What a waiting call gets beyond its wait, for the way there and back and one election.
     pub(super) const BEYOND_WAIT: Duration = Duration::from_secs(5);
 }
@@ -53,9 +50,10 @@ const DISK_LOW: &str = "DISK_LOW";
 const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
 /// Refusals that a replica gives before it looks for the request's first answer, or because it is forgotten: an earlier
 /// attempt may have had its effect, or may still have it.
-const BLIND: [&str; 10] = [
+const BLIND: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
+    UNKNOWN_METHOD,
     "AGENT_NOT_ENROLLED",
     "DIVERGED",
     "ROLE_MISSING",
@@ -166,10 +164,24 @@ where
 {
     let mut retry = Retry::new(purpose, patience);
     loop {
-        let Some((Chosen { url, channel }, _in_use)) = retry.choose(endpoints) else {
+        let Some((chosen, _in_use)) = retry.choose(endpoints) else {
             retry.pause().await?;
             continue;
         };
+        let checked = identity::check(endpoints, &chosen, retry.attempt_timeout()?).await;
+        let Chosen { url, channel } = chosen;
+        match checked {
+            Ok(true) => {}
+            Ok(false) => {
+                retry.skip(endpoints, &url, Outcome::Absent);
+                continue;
+            }
+            Err(error) => {
+                retry.attempts = retry.attempts.saturating_add(1);
+                retry.failed(endpoints, &url, error)?;
+                continue;
+            }
+        }
         let attempt = retry.begin(&url, channel)?;
         let (number, timeout, sent) = (attempt.number, attempt.timeout, BootInstant::now());
         let token = endpoints.token();
@@ -177,15 +189,22 @@ where
         match tokio::time::timeout(timeout, sending).await {
             Ok(Ok(response)) => {
                 let answer = response.into_inner();
-                endpoints.succeeded(&url);
                 if let Some(header) = answer.header() {
-                    endpoints.hint(&header.leader_endpoint, header.leader_term);
+                    if !is_ours(endpoints, &url, Sender::of_header(header)) {
+                        retry.skip(endpoints, &url, Outcome::Unknown);
+                        continue;
+                    }
                     clock.observe(header.log_time_ms, BootInstant::now());
                 }
+                endpoints.succeeded(&url);
                 return Ok(Answered { answer, url, sent, attempt: number });
             }
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).on_the_way_to(&url);
+                if Sender::of_error(&error).is_some_and(|sender| !is_ours(endpoints, &url, sender)) {
+                    retry.skip(endpoints, &url, error.outcome());
+                    continue;
+                }
                 if error.is(reason::REQUEST_TOO_OLD) {
                     clock.forget();
                 }
@@ -199,80 +218,119 @@ where
     }
 }
 
+/// Records a response from an endpoint that has passed its check. Returns `false` if it came from another cluster nevertheless.
+fn is_ours(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
+    if sender.cluster.is_empty() {
+        // Responses on a stream of calls do not repeat the id.
+        if sender.is_serving {
+            endpoints.served();
+        }
+        return true;
+    }
+    endpoints.observe(url, sender)
+}
+
 /// The state of one call between its attempts.
 struct Retry<'a> {
     purpose: Purpose,
     patience: &'a Patience,
     deadline: Instant,
     attempts: u32,
-    tried: Vec<String>,
-    /// How many of them do not fit this client in TLS: nothing that passes by itself.
-    misfits: usize,
-    backoff: Backoff,
+    round: Round,
+    backoff: RoundBackoff,
     /// An attempt that was not answered may have had an effect.
     unknown: bool,
     last: Option<Error>,
 }
 
+/// The failures since the last pause. Each endpoint is tried once in a round.
+#[derive(Default)]
+struct Round {
+    tried: Vec<String>,
+    /// How many of them do not fit this client in TLS: nothing that passes by itself.
+    misfits: usize,
+    /// The refusal of a replica that lacks the call, or disk space for it.
+    lacking: Option<Error>,
+    /// The error of a replica that responded but cannot serve the call yet.
+    busy: Option<Error>,
+}
+
 impl<'a> Retry<'a> {
     fn new(purpose: Purpose, patience: &'a Patience) -> Self {
-        let backoff = Backoff::new(limits::PAUSE_MIN, limits::PAUSE_MAX);
-        let deadline = deadline(patience.total);
-        let (attempts, tried, misfits) = (0, Vec::new(), 0);
-        Self { purpose, patience, deadline, attempts, tried, misfits, backoff, unknown: false, last: None }
+        Self {
+            purpose,
+            patience,
+            deadline: deadline(patience.total),
+            attempts: 0,
+            round: Round::default(),
+            backoff: RoundBackoff::default(),
+            unknown: false,
+            last: None,
+        }
     }
 
     fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InUse)> {
-        let first = self.patience.first.as_ref().filter(|url| !self.tried.contains(url));
+        let first = self.patience.first.as_ref().filter(|url| !self.round.tried.contains(url));
         let first = first.and_then(|url| endpoints.at_for(self.purpose, url));
-        first.or_else(|| endpoints.choose_for(self.purpose, &self.tried))
+        first.or_else(|| endpoints.choose_for(self.purpose, &self.round.tried))
+    }
+
+    /// Returns the timeout of the next attempt, or the call's error if no time is left.
+    fn attempt_timeout(&mut self) -> Result<Duration, Error> {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() { Err(self.out_of_time()) } else { Ok(self.patience.attempt.min(left)) }
     }
 
     fn begin(&mut self, url: &str, channel: Channel) -> Result<Attempt, Error> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(self.out_of_time());
-        }
+        let timeout = self.attempt_timeout()?;
         self.attempts = self.attempts.saturating_add(1);
-        Ok(Attempt { channel, url: url.to_owned(), timeout: self.patience.attempt.min(left), number: self.attempts })
+        Ok(Attempt { channel, url: url.to_owned(), timeout, number: self.attempts })
+    }
+
+    /// Skips an endpoint of another cluster. Errors of the client's own cluster say more, so this replaces none of them.
+    fn skip(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
+        tracing::debug!(url, "skipping an endpoint of another cluster");
+        endpoints.failed(url);
+        self.round.tried.push(url.to_owned());
+        self.unknown |= outcome == Outcome::Unknown;
+        self.last.get_or_insert_with(|| wrong_cluster(endpoints, url, outcome));
     }
 
     /// Returns an error that another attempt would give as well; after any other the call goes on.
     fn failed(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
-        let term = error.fact("leader_term").or_else(|| error.fact("term")).and_then(|t| t.parse().ok());
-        if let (Some(leader), Some(term)) = (error.fact("leader_endpoint"), term) {
-            endpoints.hint(leader, term);
-        }
-        self.tried.push(url.to_owned());
-        // What one replica lacks another may have; once all were asked it is the answer.
-        let lacking = (error.is(DISK_LOW) || error.is(UNKNOWN_METHOD)) && self.choose(endpoints).is_some();
-        if !lacking && !is_transient(&error) {
+        self.round.tried.push(url.to_owned());
+        if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
+            self.round.lacking = Some(error.clone());
+        } else if !is_transient(&error) {
             return Err(self.judged(error));
+        } else if error.said_by_cluster() {
+            self.round.busy = Some(error.clone());
         }
         tracing::debug!(url, attempt = self.attempts, %error, "an attempt failed");
-        endpoints.failed(url);
+        // A replica of an earlier release is still a good choice for other calls.
+        if !error.is(UNKNOWN_METHOD) {
+            endpoints.failed(url);
+        }
         self.unknown |= error.outcome() == Outcome::Unknown;
-        self.misfits += usize::from(error.is(reason::TLS_FAILED));
+        self.round.misfits += usize::from(error.is(reason::TLS_FAILED));
         self.last = Some(error);
         if self.attempts >= self.patience.attempts { Err(self.out_of_time()) } else { Ok(()) }
     }
 
-    /// Waits before another round, as long as the cluster asked or the backoff says.
+    /// Waits before another round, or returns the call's error if another round cannot help.
     async fn pause(&mut self) -> Result<(), Error> {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() || self.misfits == self.tried.len() {
+        // Every replica that responded lacks something. Endpoints that are down may stay down, so the call does not wait for them.
+        let is_refused = self.round.lacking.is_some() && self.round.busy.is_none();
+        if left.is_zero() || is_refused || self.round.misfits == self.round.tried.len() {
             return Err(self.out_of_time());
         }
-        let backoff = self.backoff.pause();
-        let asked = self.last.as_ref().and_then(Error::retry_after);
-        // What the cluster asks of all its callers alike is spread as well.
-        let pause = match asked {
-            Some(asked) => asked.min(limits::PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>() / 2.0),
-            None => backoff,
-        };
+        let round = std::mem::take(&mut self.round);
+        let pause = self.backoff.pause(round.busy.as_ref());
+        if round.lacking.is_some() {
+            self.last = round.busy;
+        }
         tokio::time::sleep(pause.min(left)).await;
-        self.tried.clear();
-        self.misfits = 0;
         Ok(())
     }
 
@@ -294,7 +352,8 @@ impl<'a> Retry<'a> {
 
     fn out_of_time(&mut self) -> Error {
         let outcome = self.outcome();
-        match self.last.take() {
+        let refusal = self.round.lacking.take().map(|lacking| self.round.busy.take().unwrap_or(lacking));
+        match refusal.or_else(|| self.last.take()) {
             Some(error) => error.with_outcome(outcome),
             None => Error::own(
                 reason::DEADLINE_PASSED,
@@ -307,7 +366,7 @@ impl<'a> Retry<'a> {
 }
 
 /// An attempt that was not answered in its time.
-fn silent(url: &str, timeout: Duration) -> Error {
+pub(crate) fn silent(url: &str, timeout: Duration) -> Error {
     let message = format!("{url} did not answer within {timeout:?}");
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }

@@ -3,6 +3,8 @@
 //! Never here: which endpoint to choose.
 
 use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use remuda_transport::Dialer;
 use tonic::transport::{Channel, Endpoint};
@@ -31,6 +33,17 @@ pub(crate) struct Route {
     pub(crate) endpoint: Endpoint,
     dialer: Option<Dialer>,
     is_socket: bool,
+    /// The number of connections on this route, or on a clone of it, that have closed.
+    closed: Arc<AtomicU64>,
+}
+
+/// Counts a connection as closed when it is dropped.
+struct CloseGuard(Arc<AtomicU64>);
+
+impl Drop for CloseGuard {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 impl Route {
@@ -59,7 +72,7 @@ impl Route {
             .http2_keep_alive_interval(limits::PING)
             .keep_alive_timeout(limits::PONG)
             .keep_alive_while_idle(false);
-        Ok(Self { endpoint, dialer: dialer.cloned(), is_socket })
+        Ok(Self { endpoint, dialer: dialer.cloned(), is_socket, closed: Arc::default() })
     }
 
     /// A connection, made when it is first used. Needs a tokio runtime.
@@ -67,7 +80,14 @@ impl Route {
         if self.is_socket {
             return self.endpoint.connect_lazy();
         }
-        remuda_transport::connect(&self.endpoint, self.dialer.as_ref(), limits::CONNECT)
+        let closed = Arc::clone(&self.closed);
+        let guard = move || CloseGuard(Arc::clone(&closed));
+        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT, guard)
+    }
+
+    /// Returns how many TCP connections to this endpoint have closed or failed.
+    pub(crate) fn closed_connections(&self) -> u64 {
+        self.closed.load(Ordering::Relaxed)
     }
 }
 

@@ -17,6 +17,7 @@ use tonic::{Response, Status, Streaming};
 use crate::client::Inner;
 use crate::clock::BootInstant;
 use crate::connections::Purpose;
+use crate::identity::Sender;
 use crate::pipe::{self, Calls, Outgoing, Pipe, Pipes, status_of};
 use crate::retry::Attempt;
 use crate::rpc::Call;
@@ -58,8 +59,9 @@ impl Streams {
     fn hear(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
-            if let Some(client) = client.upgrade() {
-                client.endpoints.hint(&header.leader_endpoint, header.leader_term);
+            if let Some(client) = client.upgrade()
+                && client.endpoints.follow(Sender::of_header(header))
+            {
                 client.clock.observe(header.log_time_ms, BootInstant::now());
             }
         })

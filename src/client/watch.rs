@@ -16,10 +16,12 @@ use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{Event, ListPoolsRequest, WatchEventsRequest, WatchEventsResponse, Worker};
 use tonic::{Code, Streaming};
 
+use crate::backoff::RoundBackoff;
 use crate::client::Client;
 use crate::clock::BootInstant;
 use crate::connections::{InUse, Purpose};
 use crate::error::{Error, Outcome, reason};
+use crate::identity::{self, Sender, wrong_cluster};
 use crate::pipe;
 use crate::retry::is_transient;
 use crate::token::{Header, carrying, signed};
@@ -34,8 +36,6 @@ mod limits {
     pub(super) const SILENT: Duration = Duration::from_secs(8);
     /// A watch that no replica serves for this long is given up.
     pub(super) const GIVE_UP: Duration = Duration::from_secs(60);
-    /// The pause after every replica was tried.
-    pub(super) const PAUSE: Duration = Duration::from_millis(200);
     /// The answer to the opening call.
     pub(super) const OPEN: Duration = Duration::from_secs(5);
 }
@@ -115,7 +115,10 @@ pub struct Changes {
     /// Events of a revision that comes in several messages, until its last one is here.
     gathered: Vec<Event>,
     first_workers: bool,
+    /// Whether the open stream has not sent a message yet.
+    is_new_stream: bool,
     tried: Vec<String>,
+    backoff: RoundBackoff,
     /// When the first replica failed since one has served the watch. Who reads slowly has not waited for one.
     failing_since: Option<Instant>,
     over: bool,
@@ -134,7 +137,9 @@ impl Client {
             passed: 0,
             gathered: Vec::new(),
             first_workers: true,
+            is_new_stream: true,
             tried: Vec::new(),
+            backoff: RoundBackoff::default(),
             failing_since: None,
             over: false,
         }
@@ -180,8 +185,15 @@ impl Changes {
                     Err(error) => return Some(Err(error)),
                 },
             };
+            if let Err(error) = self.observe(&message) {
+                match self.broken(&error).await {
+                    Ok(()) => continue,
+                    Err(error) => return Some(Err(error)),
+                }
+            }
             self.failing_since = None;
             self.tried.clear();
+            self.backoff = RoundBackoff::default();
             if let Some(part) = self.take(message) {
                 return Some(Ok(part));
             }
@@ -194,12 +206,22 @@ impl Changes {
         self.token.as_deref()
     }
 
-    fn take(&mut self, message: WatchEventsResponse) -> Option<Part> {
-        let revision = message.header.as_ref().map_or(0, |h| h.revision);
-        if let Some(header) = &message.header {
-            self.client.inner.endpoints.hint(&header.leader_endpoint, header.leader_term);
+    /// Records the header of a message. Fails if the first message of a stream comes from another cluster.
+    fn observe(&mut self, message: &WatchEventsResponse) -> Result<(), Error> {
+        let (Some(header), Some((url, ..))) = (&message.header, &self.stream) else { return Ok(()) };
+        let endpoints = &self.client.inner.endpoints;
+        let sender = Sender::of_header(header);
+        if std::mem::take(&mut self.is_new_stream) && !endpoints.observe(url, sender) {
+            return Err(wrong_cluster(endpoints, url, Outcome::Absent));
+        }
+        if endpoints.follow(sender) {
             self.client.inner.clock.observe(header.log_time_ms, BootInstant::now());
         }
+        Ok(())
+    }
+
+    fn take(&mut self, message: WatchEventsResponse) -> Option<Part> {
+        let revision = message.header.as_ref().map_or(0, |h| h.revision);
         if !message.initial.is_empty() {
             let first = std::mem::replace(&mut self.first_workers, false);
             return Some(Part::Workers { workers: message.initial, first });
@@ -236,11 +258,17 @@ impl Changes {
             self.options.from = From::Revision(revision + 1);
         }
         let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for(Purpose::Watch, &self.tried) else {
-            tokio::time::sleep(limits::PAUSE).await;
+            tokio::time::sleep(self.backoff.pause(None)).await;
             self.tried.clear();
             return Ok(());
         };
         self.tried.push(chosen.url.clone());
+        let endpoints = &self.client.inner.endpoints;
+        let checked = identity::check(endpoints, &chosen, limits::OPEN).await;
+        if !matches!(checked, Ok(true)) {
+            endpoints.failed(&chosen.url);
+            return Err(checked.err().unwrap_or_else(|| wrong_cluster(endpoints, &chosen.url, Outcome::Absent)));
+        }
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.request();
         self.access = self.client.inner.endpoints.token();
@@ -249,6 +277,7 @@ impl Changes {
         let failed = match opened {
             Ok(Ok(response)) => {
                 self.stream = Some((chosen.url, response.into_inner(), in_use));
+                self.is_new_stream = true;
                 return Ok(());
             }
             Ok(Err(status)) => Error::from_status(&status),
@@ -305,7 +334,7 @@ impl Changes {
         // At the first contact, where no replica is left that could fit.
         let misfits = error.is(reason::TLS_FAILED)
             && self.token.is_none()
-            && (self.tried.is_empty() || self.tried.len() == self.client.inner.endpoints.urls().len());
+            && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
         if misfits || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::GIVE_UP) {
             self.failing_since = None;

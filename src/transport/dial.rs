@@ -146,16 +146,33 @@ impl Dialer {
 /// A client's connection to `endpoint`, as [`Dialer::connect`] makes them, or without TLS where there is no dialer. The head of a
 /// request leaves together with its message.
 pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) -> Channel {
+    connect_with_guard(endpoint, dialer, limit, || ())
+}
+
+/// Like [`connect`], but calls `guard` for every connection that the channel opens, and drops the result when that connection
+/// closes. A channel reconnects silently, so this is how its owner learns that a different process may be listening.
+pub fn connect_with_guard<G: Send + Unpin + 'static>(
+    endpoint: &Endpoint,
+    dialer: Option<&Dialer>,
+    limit: Duration,
+    guard: impl Fn() -> G + Send + 'static,
+) -> Channel {
     let dialer = dialer.cloned();
     let endpoint = endpoint.clone().executor(JointTasks::default());
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
         let dialer = dialer.clone();
+        let guard = guard();
         async move {
             let connection = match dialer {
                 Some(dialer) => dialer.dial(uri, limit).await?,
                 None => reach(&uri, limit).await.map(Connection::plain)?,
             };
-            Ok::<_, DialError>(TokioIo::new(CoalescedWrites::new(connection, || true)))
+            // The connection owns this closure, and with it the guard.
+            let gathers = move || {
+                let _guard = &guard;
+                true
+            };
+            Ok::<_, DialError>(TokioIo::new(CoalescedWrites::new(connection, gathers)))
         }
     }))
 }

@@ -44,7 +44,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 
 pub use coalesced::CoalescedWrites;
-pub use dial::{DialError, Dialer, connect, misfit};
+pub use dial::{DialError, Dialer, connect, connect_with_guard, misfit};
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{CANCELLED_CALLS, Connection, Door, Protocol, incoming};
 

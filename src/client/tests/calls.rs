@@ -1,6 +1,8 @@
 //! What a client sends, and what it makes of the answers: retries, ids, hints, leases, returns.
 
+mod clusters;
 mod crowded;
+mod failover;
 mod fake;
 mod limits;
 mod outcomes;
@@ -253,12 +255,8 @@ async fn a_dead_replica_is_passed_over() {
 #[tokio::test]
 async fn an_answer_tells_where_the_leader_is() {
     let (a, leader) = (Replica::start().await, Replica::start().await);
-    let header = v1::ResponseHeader {
-        leader_endpoint: leader.address.to_string(),
-        leader_term: 3,
-        log_time_ms: 1,
-        ..Default::default()
-    };
+    let header =
+        v1::ResponseHeader { leader_endpoint: leader.address.to_string(), leader_term: 3, ..header(1).unwrap() };
     a.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: Some(header.clone()) }));
     let client = Client::new([a.url()]).unwrap();
     client.ask(v1::GetTimeRequest {}).await.unwrap();

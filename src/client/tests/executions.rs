@@ -1,5 +1,7 @@
 //! An execution is attached to again where its output broke off, and is given every byte of input once.
 
+mod fake;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -10,6 +12,7 @@ use remuda_client::execution::Output;
 use remuda_client::wire::agent::v1::attach_execution_response::Part;
 use remuda_client::wire::agent::v1::execution_service_server::{ExecutionService, ExecutionServiceServer};
 use remuda_client::wire::agent::v1::*;
+use remuda_client::wire::v1;
 use remuda_client::{Client, LeaseKey, Secret};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -248,4 +251,22 @@ async fn an_agent_that_knows_no_ids_is_told_from_one_that_refuses() {
     let first = client.execution(&key).unwrap();
     let error = first.start(vec!["true".to_owned()], HashMap::new(), false).await.unwrap_err();
     assert!(error.is("INVALID_FIELD"), "{error}");
+}
+
+#[tokio::test]
+async fn an_agent_on_loopback_that_denies_a_current_lease_is_named() {
+    for (epoch, is_named) in [(7, true), (8, false)] {
+        let replica = fake::Replica::start().await;
+        replica.scripts.get_lease.set(move |_, _| {
+            Ok(v1::GetLeaseResponse { lease: Some(v1::Lease { epoch, ..Default::default() }), ..Default::default() })
+        });
+        let agent = Fake::default();
+        agent.0.lock().unwrap().start_failures = vec![fake::error(Code::FailedPrecondition, "STALE_LEASE", "absent")];
+        let address = serve(agent).await;
+        let key = LeaseKey { execution_endpoint: format!("http://{address}"), ..holder(address).1 };
+        let execution = Client::new([replica.url()]).unwrap().execution(&key).unwrap();
+        let error = execution.start(vec!["true".into()], HashMap::new(), false).await.unwrap_err();
+        assert_eq!((error.reason(), error.message().contains(&address.to_string())), ("STALE_LEASE", is_named));
+        assert_eq!(replica.scripts.get_lease.seen().len(), 1);
+    }
 }

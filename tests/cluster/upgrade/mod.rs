@@ -5,6 +5,7 @@
 //!
 //! Never here: what a feature level changes; the registry's golden logs hold that.
 
+mod clients;
 mod data_folder;
 pub(crate) mod releases;
 mod rolling;

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use remuda_client::wire::v1::{self, cluster_service_server as cluster, event_service_server as event};
-use remuda_client::wire::v1::{lease_service_server as lease, pool_service_server as pool};
+use remuda_client::wire::v1::{
+    access_service_server as access, lease_service_server as lease, pool_service_server as pool,
+};
 use remuda_transport::{Door, incoming};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -63,10 +65,12 @@ pub(crate) struct Scripts {
     pub(crate) cancel: Script<v1::CancelAcquireRequest, v1::CancelAcquireResponse>,
     pub(crate) renew: Script<v1::RenewLeasesRequest, v1::RenewLeasesResponse>,
     pub(crate) give_back: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
+    pub(crate) get_lease: Script<v1::GetLeaseRequest, v1::GetLeaseResponse>,
     pub(crate) get_return: Script<v1::GetReturnRequest, v1::GetReturnResponse>,
     pub(crate) list_pools: Script<v1::ListPoolsRequest, v1::ListPoolsResponse>,
     pub(crate) watch: Script<v1::WatchEventsRequest, Parts>,
     pub(crate) time: Script<v1::GetTimeRequest, v1::GetTimeResponse>,
+    pub(crate) who_am_i: Script<v1::WhoAmIRequest, v1::WhoAmIResponse>,
     /// Acquires take this long before they are answered.
     pub(crate) acquire_takes: Mutex<Duration>,
     /// The same of renewals.
@@ -121,7 +125,13 @@ impl Drop for Replica {
 
 /// A header at this revision, of a replica that knows no leader.
 pub(crate) fn header(revision: u64) -> Option<v1::ResponseHeader> {
-    Some(v1::ResponseHeader { revision, term: 1, log_time_ms: 1_000_000, ..Default::default() })
+    Some(v1::ResponseHeader {
+        cluster_id: "test".into(),
+        revision,
+        term: 1,
+        log_time_ms: 1_000_000,
+        ..Default::default()
+    })
 }
 
 /// An error as replicas give it.
@@ -150,10 +160,12 @@ impl Replica {
         let address = listener.local_addr().unwrap();
         let scripts = Arc::new(Scripts::default());
         scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
+        scripts.who_am_i.set(|_, _| Ok(v1::WhoAmIResponse { header: header(1), ..Default::default() }));
         let fake = Fake(Arc::clone(&scripts));
         let server = tonic::transport::Server::builder()
             // As a replica has it.
             .max_concurrent_streams(1_024)
+            .add_service(access::AccessServiceServer::new(fake.clone()))
             .add_service(lease::LeaseServiceServer::new(fake.clone()))
             .add_service(pool::PoolServiceServer::new(fake.clone()))
             .add_service(cluster::ClusterServiceServer::new(fake.clone()))
@@ -238,8 +250,8 @@ impl lease::LeaseService for Fake {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn get_lease(&self, _: Request<v1::GetLeaseRequest>) -> Result<Response<v1::GetLeaseResponse>, Status> {
-        unscripted()
+    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> Result<Response<v1::GetLeaseResponse>, Status> {
+        self.0.get_lease.answer(request).map(Response::new)
     }
 
     async fn get_return(
@@ -377,6 +389,39 @@ impl cluster::ClusterService for Fake {
     type SaveBackupStream = Pin<Box<dyn Stream<Item = Result<v1::SaveBackupResponse, Status>> + Send>>;
 
     async fn save_backup(&self, _: Request<v1::SaveBackupRequest>) -> Result<Response<Self::SaveBackupStream>, Status> {
+        unscripted()
+    }
+}
+
+#[tonic::async_trait]
+impl access::AccessService for Fake {
+    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Result<Response<v1::WhoAmIResponse>, Status> {
+        assert!(!request.metadata().contains_key("authorization"), "an unchecked address received an access token");
+        self.0.who_am_i.answer(request).map(Response::new)
+    }
+
+    async fn create_account(
+        &self,
+        _: Request<v1::CreateAccountRequest>,
+    ) -> Result<Response<v1::CreateAccountResponse>, Status> {
+        unscripted()
+    }
+
+    async fn list_accounts(
+        &self,
+        _: Request<v1::ListAccountsRequest>,
+    ) -> Result<Response<v1::ListAccountsResponse>, Status> {
+        unscripted()
+    }
+
+    async fn remove_account(
+        &self,
+        _: Request<v1::RemoveAccountRequest>,
+    ) -> Result<Response<v1::RemoveAccountResponse>, Status> {
+        unscripted()
+    }
+
+    async fn enrol_agent(&self, _: Request<v1::EnrolAgentRequest>) -> Result<Response<v1::EnrolAgentResponse>, Status> {
         unscripted()
     }
 }

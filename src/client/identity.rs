@@ -1,0 +1,267 @@
+//! Keeps a client with one cluster, whichever addresses it learns.
+//!
+//! An address that a replica advertises can lead somewhere else from the client's machine, for example through a port forward.
+//! So an endpoint receives calls only after it has shown the id of the client's cluster. The check is one `WhoAmI` call without an
+//! access token, on the connection that the call itself will use. It holds until a connection to that endpoint closes, because
+//! another process may be listening afterwards.
+//!
+//! Only configured endpoints determine the client's cluster: it is the first one that serves a call. A restore from a backup gives
+//! a cluster a new id, so the client moves on to another id if every configured endpoint shows a different one, or if one does
+//! and the current cluster has served nothing since, for [`TAKEOVER_DELAY`]. A cluster that was seen while the current one was
+//! serving is a different cluster rather than a successor, and never takes over in the second way.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use remuda_wire::v1::{ResponseHeader, WhoAmIRequest};
+use tonic::Code;
+
+use crate::endpoints::{Chosen, Endpoints};
+use crate::error::{Error, Outcome, reason};
+use crate::retry::{is_transient, silent};
+use crate::rpc::Call as _;
+use crate::token::carrying;
+
+/// How long the current cluster must serve nothing before another configured one replaces it. This outlasts an election.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+/// The timeout of a check. A replica responds without consulting its leader, so this only ends calls to a hung process.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// What a response or an error tells about the replica that sent it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Sender<'a> {
+    /// The id of its cluster, or empty if the message has none.
+    pub(crate) cluster: &'a str,
+    /// The address of its leader, or empty if it knows none.
+    pub(crate) leader: &'a str,
+    pub(crate) leader_term: u64,
+    /// Whether the message shows that its cluster is working.
+    pub(crate) is_serving: bool,
+}
+
+impl<'a> Sender<'a> {
+    pub(crate) fn of_header(header: &'a ResponseHeader) -> Self {
+        Self {
+            cluster: &header.cluster_id,
+            leader: &header.leader_endpoint,
+            leader_term: header.leader_term,
+            is_serving: header.log_time_ms > 0 && !header.stale,
+        }
+    }
+
+    /// Returns `None` if the error came from the network or a proxy.
+    pub(crate) fn of_error(error: &'a Error) -> Option<Self> {
+        let number = |key| error.fact(key).and_then(|text| text.parse::<u64>().ok());
+        error.said_by_cluster().then(|| Self {
+            cluster: error.fact("cluster_id").unwrap_or_default(),
+            leader: error.fact("leader_endpoint").unwrap_or_default(),
+            leader_term: number("leader_term").or_else(|| number("term")).unwrap_or(0),
+            is_serving: !is_transient(error) && number("log_time_ms").is_some_and(|time| time > 0),
+        })
+    }
+}
+
+/// The cluster of a client, and the cluster that each endpoint has shown.
+#[derive(Debug, Default)]
+pub(crate) struct Identity {
+    /// The URLs that the program has named.
+    configured: Vec<String>,
+    /// The id of the client's cluster, or empty until a configured endpoint has shown one.
+    cluster: String,
+    /// When that cluster last served a call.
+    served_at: Option<Instant>,
+    /// The last id that each endpoint has shown, by URL.
+    shown: HashMap<String, Shown>,
+}
+
+#[derive(Debug)]
+struct Shown {
+    /// Empty if the endpoint responded without an id, as a replica does before it has joined a cluster.
+    cluster: String,
+    since: Instant,
+    /// How many connections to the endpoint had closed when it last showed the id.
+    closed: u64,
+}
+
+impl Identity {
+    pub(crate) fn new(configured: Vec<String>) -> Self {
+        Self { configured, ..Self::default() }
+    }
+
+    pub(crate) fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    pub(crate) fn is_configured(&self, url: &str) -> bool {
+        self.configured.iter().any(|configured| configured == url)
+    }
+
+    /// Returns `true` if `url` is configured, or has shown the client's cluster when it last responded.
+    pub(crate) fn is_accepted(&self, url: &str) -> bool {
+        self.cluster.is_empty()
+            || self.is_configured(url)
+            || self.shown.get(url).is_some_and(|shown| shown.cluster == self.cluster)
+    }
+
+    /// Returns `true` if a call may go to `url` without a check. `closed` is its current count of closed connections.
+    pub(crate) fn is_verified(&self, url: &str, closed: u64) -> bool {
+        let is_configured = self.is_configured(url);
+        // Whichever id the endpoint shows in these cases becomes the client's.
+        if self.cluster.is_empty() || (is_configured && (self.served_at.is_none() || self.configured.len() == 1)) {
+            return true;
+        }
+        let shown = self.shown.get(url).filter(|shown| shown.closed == closed);
+        shown.is_some_and(|shown| shown.cluster == self.cluster || (is_configured && shown.cluster.is_empty()))
+    }
+
+    /// Returns `true` if `url` is known to lead to another cluster, which cannot be a successor of the client's.
+    pub(crate) fn is_foreign(&self, url: &str, closed: u64) -> bool {
+        self.other_cluster_at(url).is_some_and(|shown| {
+            shown.closed == closed && (!self.is_configured(url) || self.served_at > Some(shown.since))
+        })
+    }
+
+    fn other_cluster_at(&self, url: &str) -> Option<&Shown> {
+        self.shown.get(url).filter(|shown| !shown.cluster.is_empty() && shown.cluster != self.cluster)
+    }
+
+    /// Records a message from `url`. Returns `false` if it came from another cluster and must be ignored.
+    pub(crate) fn record(&mut self, url: &str, closed: u64, sender: Sender<'_>, now: Instant) -> bool {
+        let is_news = match self.shown.get_mut(url) {
+            Some(shown) if shown.cluster == sender.cluster => {
+                shown.closed = closed;
+                false
+            }
+            _ => {
+                self.shown.insert(url.to_owned(), Shown { cluster: sender.cluster.to_owned(), since: now, closed });
+                true
+            }
+        };
+        if sender.cluster.is_empty() {
+            return self.cluster.is_empty() || self.is_configured(url);
+        }
+        if sender.cluster != self.cluster {
+            if !self.may_take_over(url, now) {
+                if is_news && self.is_configured(url) {
+                    let (expected, found) = (&self.cluster, sender.cluster);
+                    tracing::warn!(url, expected, found, "a configured endpoint belongs to a different cluster");
+                }
+                return false;
+            }
+            sender.cluster.clone_into(&mut self.cluster);
+            self.served_at = None;
+            self.shown.retain(|other, _| other == url);
+        }
+        if sender.is_serving {
+            self.record_served(now);
+        }
+        true
+    }
+
+    pub(crate) fn record_served(&mut self, now: Instant) {
+        if !self.cluster.is_empty() {
+            self.served_at = Some(now);
+        }
+    }
+
+    /// Returns `true` if the other cluster that `url` has just shown should become the client's.
+    fn may_take_over(&self, url: &str, now: Instant) -> bool {
+        if !self.is_configured(url) {
+            return self.cluster.is_empty();
+        }
+        let Some(served_at) = self.served_at else { return true };
+        let has_waited = |shown: &Shown| served_at < shown.since && now >= shown.since + TAKEOVER_DELAY;
+        self.configured.iter().all(|url| self.other_cluster_at(url).is_some())
+            || self.shown.get(url).is_some_and(has_waited)
+    }
+}
+
+/// Lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended, and its result.
+pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
+
+/// Returns whether the chosen endpoint belongs to the client's cluster, and asks it if that is not known.
+///
+/// # Errors
+/// The endpoint did not respond within `timeout`. The caller's own call was not sent, so the outcome is always absent.
+pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
+    let Some(lock) = endpoints.pending_check(&chosen.url) else { return Ok(true) };
+    let timeout = timeout.min(CHECK_TIMEOUT);
+    let began = Instant::now();
+    let shared = async {
+        let mut last = lock.lock().await;
+        if let Some((_, result)) = last.as_ref().filter(|(ended, _)| *ended > began) {
+            return result.clone();
+        }
+        let result = ask(endpoints, chosen, timeout).await;
+        *last = Some((Instant::now(), result.clone()));
+        result
+    };
+    // Checks are rare, so their state is boxed rather than made part of the future of every call.
+    let result = Box::pin(tokio::time::timeout(timeout, shared)).await;
+    result.unwrap_or_else(|_| Err(silent(&chosen.url, timeout))).map_err(|error| error.with_outcome(Outcome::Absent))
+}
+
+async fn ask(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
+    let result = carrying(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
+    let result = result.map_err(|status| Error::from_status(&status).on_the_way_to(&chosen.url));
+    let sender = match &result {
+        Ok(response) => response.get_ref().header.as_ref().map(Sender::of_header),
+        Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
+        // The first release does not know the call, but its error has the cluster id too.
+        Err(error) => Sender::of_error(error),
+    };
+    // A replica that is cut off from its cluster responds as well.
+    Ok(endpoints.observe(&chosen.url, Sender { is_serving: false, ..sender.unwrap_or_default() }))
+}
+
+/// Returns the error for an endpoint that does not belong to the client's cluster.
+pub(crate) fn wrong_cluster(endpoints: &Endpoints, url: &str, outcome: Outcome) -> Error {
+    let message = format!("{url} does not belong to cluster {}", endpoints.cluster());
+    Error::own(reason::UNREACHABLE, Code::Unavailable, outcome, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn serving(cluster: &str) -> Sender<'_> {
+        Sender { cluster, is_serving: true, ..Sender::default() }
+    }
+
+    /// Returns the identity of a client of `a` and `b` that `a` has served, and a function that gives later times.
+    fn served_by_a() -> (Identity, impl Fn(u64) -> Instant) {
+        let start = Instant::now();
+        let mut identity = Identity::new(vec!["a".into(), "b".into()]);
+        assert!(identity.record("a", 0, serving("old"), start));
+        (identity, move |seconds| start + Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn a_restored_cluster_takes_over_when_the_old_one_stays_down() {
+        let (mut identity, at) = served_by_a();
+        assert!(!identity.record("b", 0, serving("new"), at(100)));
+        assert!(!identity.record("b", 0, serving("new"), at(101)), "this could be an election");
+        assert!(!identity.is_foreign("b", 0));
+        assert!(identity.record("b", 0, serving("new"), at(104)));
+        assert_eq!(identity.cluster(), "new");
+        assert!(!identity.is_verified("a", 0) && !identity.is_foreign("a", 0));
+    }
+
+    #[test]
+    fn a_cluster_that_was_seen_while_ours_was_serving_does_not_take_over() {
+        let (mut identity, at) = served_by_a();
+        assert!(!identity.record("b", 0, serving("other"), at(1)));
+        assert!(identity.record("a", 0, serving("old"), at(2)));
+        assert!(identity.is_foreign("b", 0));
+        assert!(!identity.record("b", 1, serving("other"), at(1_000)));
+    }
+
+    #[test]
+    fn a_learned_address_never_takes_over_and_needs_an_id() {
+        let (mut identity, at) = served_by_a();
+        for (cluster, seconds) in [("other", 1), ("other", 1_000), ("", 1_001)] {
+            assert!(!identity.record("c", 0, serving(cluster), at(seconds)));
+            assert!(!identity.is_verified("c", 0) && !identity.is_accepted("c"));
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Retries while a leader is being replaced, or while a replica of an earlier release is all that is left.
+
+use std::time::Duration;
+
+use remuda_client::wire::v1;
+use remuda_client::{Client, Outcome, Patience};
+use tokio::net::TcpSocket;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::fake::{Replica, error, header};
+use crate::return_request;
+
+/// Returns an endpoint that refuses connections for as long as the socket exists.
+fn dead_endpoint() -> (TcpSocket, String) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let url = format!("http://{}", socket.local_addr().unwrap());
+    (socket, url)
+}
+
+fn try_first(url: String) -> Patience {
+    Patience { first: Some(url), ..Patience::default() }
+}
+
+#[tokio::test]
+async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() {
+    let replica = Replica::start().await;
+    replica.scripts.time.set(|_, before| {
+        if before == 5 {
+            return Ok(v1::GetTimeResponse { header: header(1) });
+        }
+        let mut details = ErrorDetails::new();
+        details.set_error_info("NO_LEADER", "remuda", [("outcome".to_owned(), "absent".to_owned())]);
+        details.set_retry_info(Some(Duration::from_secs(1)));
+        Err(Status::with_error_details(Code::Unavailable, "no leader", details))
+    });
+    // Five suggested delays take at least 1.25 s, even when they are capped and shortened by jitter.
+    let patience = Patience::within(Duration::from_millis(1_250));
+    Client::new([replica.url()]).unwrap().ask_with(patience, v1::GetTimeRequest {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_dead_endpoint_does_not_hide_what_the_live_replica_lacks() {
+    for (code, reason) in [(Code::Unimplemented, "UNKNOWN_METHOD"), (Code::ResourceExhausted, "DISK_LOW")] {
+        let live = Replica::start().await;
+        let (_socket, dead) = dead_endpoint();
+        live.scripts.give_back.set(move |_, _| Err(error(code, reason, "absent")));
+        let client = Client::new([live.url(), dead.clone()]).unwrap();
+        for first in [live.url(), dead] {
+            let failed = client.write_with(try_first(first), return_request()).await.unwrap_err();
+            assert_eq!((failed.reason(), failed.outcome()), (reason, Outcome::Absent));
+        }
+        assert_eq!(live.scripts.give_back.seen().len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the_call() {
+    let old = Replica::start().await;
+    let new = Replica::start().await;
+    old.scripts.give_back.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
+    new.scripts.give_back.set(|_, before| match before % 2 {
+        0 => Err(error(Code::Unavailable, "NO_LEADER", "absent")),
+        _ => Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }),
+    });
+    let client = Client::new([old.url(), new.url()]).unwrap();
+    for first in [old.url(), new.url()] {
+        client.write_with(try_first(first), return_request()).await.unwrap();
+    }
+}
