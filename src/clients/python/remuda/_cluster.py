@@ -7,34 +7,35 @@ is final. An error says `absent` only where no attempt can have had an effect.
 
 import asyncio
 import os
-import random
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar, cast
 
 from google.protobuf.message import Message
-from grpc import StatusCode
+from grpc import ChannelConnectivity, StatusCode
 
-from remuda._connections import Channels, Purpose
+from remuda._backoff import Backoff
+from remuda._connections import Channels, Purpose, Way
 from remuda._endpoints import Endpoints
 from remuda._requests import WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import Trust
 from remuda._token import Metadata, Token
-from remuda.errors import DEADLINE_PASSED, TLS_FAILED, Error, Unavailable
+from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outcome, Unavailable
+from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.lease_pb2 import AcquireWorkerRequest, CancelAcquireRequest, RenewLeasesRequest, ReturnWorkerRequest
 
-# Seconds before all replicas are tried again. A leader that was stopped has a successor at once, a killed one within a second.
-PAUSE_MIN = 0.02
-PAUSE_MAX = 0.5
+# The timeout in seconds of checking an endpoint's cluster id. A replica responds without consulting its leader.
+CHECK_TIMEOUT = 2.5
 # Refusals that a replica gives before it looks for the first answer, or because that is forgotten: they do not say what came
 # of earlier attempts.
 BLIND = (
     "REQUEST_TOO_OLD",
     "DISK_LOW",
+    "UNKNOWN_METHOD",
     "DIVERGED",
     "ROLE_MISSING",
     "TOKEN_EXPIRED",
@@ -49,6 +50,10 @@ LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnW
 
 
 A = TypeVar("A", bound=Message)
+
+
+class WrongCluster(Unavailable):
+    """An endpoint does not belong to the client's cluster."""
 
 
 @dataclass(frozen=True)
@@ -123,10 +128,44 @@ class Cluster:
         """Write under an id that the caller keeps."""
         return (await _Attempts(self, request, answer, patience, ticket).run()).answer
 
+    async def check(self, way: Way, seconds: float) -> None:
+        """Raise an error unless the endpoint belongs to the client's cluster. If unknown, ask it without the token."""
+        identity = self.endpoints.identity
+        if way.channel.get_state() is not ChannelConnectivity.READY:
+            identity.distrust(way.peer)
+        if identity.is_verified(way.peer):
+            return
+        try:
+            header = (await send(way, WhoAmIRequest(), WhoAmIResponse, min(seconds, CHECK_TIMEOUT))).header
+        except Error as failed:
+            if failed.reason == "CLIENT_CLOSED" or (failed.is_passing and not failed.from_cluster):
+                # The caller's own request was not sent.
+                failed.outcome = "absent"
+                raise
+            # The first release does not know the call, but its error has the cluster id too.
+            header = _header_of(failed)
+        # A replica that is cut off from its cluster responds as well.
+        self.observe(way.peer, header, is_serving=False)
+
+    def observe(self, endpoint: str, header: ResponseHeader, *, is_serving: bool, outcome: Outcome = "absent") -> None:
+        """Record a message that an endpoint has just sent. Raise WrongCluster with `outcome` if another cluster sent it."""
+        identity = self.endpoints.identity
+        previous = identity.cluster
+        is_serving = is_serving and header.log_time_ms > 0 and not header.stale
+        if not identity.record(endpoint, header.cluster_id, is_serving=is_serving):
+            message = f"{endpoint} does not belong to cluster {identity.cluster}"
+            raise WrongCluster(UNREACHABLE, message, StatusCode.UNAVAILABLE, outcome)
+        if identity.cluster != previous:
+            self.endpoints.forget_learned()
+        if header.cluster_id:
+            self.endpoints.hint(header.leader_endpoint, header.leader_term)
+
     def hear(self, header: ResponseHeader) -> None:
-        """Take note of what every answer says: who leads, and log time."""
-        self.endpoints.hint(header.leader_endpoint, header.leader_term)
-        self.clock.hear(header.log_time_ms)
+        """Record the leader and the log time in a message, unless it is from another cluster."""
+        if header.cluster_id in ("", self.endpoints.identity.cluster):
+            self.clock.hear(header.log_time_ms)
+            if header.cluster_id:
+                self.endpoints.hint(header.leader_endpoint, header.leader_term)
 
     async def ticket(self, patience: Patience = Patience(), *, waits: bool = False) -> Ticket:
         """Make an id for a request that is tried for so long."""
@@ -154,7 +193,10 @@ class _Attempts(Generic[A]):
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
         self._misfits: set[str] = set()
-        self._pause = PAUSE_MIN
+        # The last errors in this round of a replica that lacks something, and of one that cannot serve the call yet.
+        self._lacking: Error | None = None
+        self._busy: Error | None = None
+        self._backoff = Backoff()
         self._unknown = False
         self._last: Error | None = None
 
@@ -163,12 +205,11 @@ class _Attempts(Generic[A]):
         while (left := until - time.monotonic()) > 0:
             endpoint = self._choose()
             if endpoint is None:
-                if self._misfits == self._tried:
-                    # A wrong CA does not become right.
+                # A wrong CA does not become right. If every replica that responded lacks something, the call does not wait for
+                # endpoints that are down, because they may stay down.
+                if self._misfits == self._tried or (self._lacking and not self._busy):
                     break
-                await asyncio.sleep(min(left, self._next_pause()))
-                self._tried.clear()
-                self._misfits.clear()
+                await asyncio.sleep(min(left, self._end_round()))
                 continue
             sent = boot_time()
             try:
@@ -180,6 +221,8 @@ class _Attempts(Generic[A]):
             else:
                 self._cluster.endpoints.succeeded(endpoint)
                 return Answered(answer, endpoint, sent)
+        if self._lacking:
+            self._last = self._busy or self._lacking
         if self._last is None:
             raise Unavailable(DEADLINE_PASSED, "no time was left to send the call", StatusCode.DEADLINE_EXCEEDED)
         self._last.outcome = "unknown" if self._unknown else "absent"
@@ -190,43 +233,72 @@ class _Attempts(Generic[A]):
         return first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
 
     async def _send(self, endpoint: str, seconds: float) -> A:
+        way = self._cluster.channels.get(endpoint, self._purpose)
+        began = time.monotonic()
+        await self._cluster.check(way, seconds)
+        seconds = max(seconds - (time.monotonic() - began), 0.0)
         self._count += 1
         if self._ticket is not None:
             self._request.request.CopyFrom(self._ticket.options(self._count))
-        way = self._cluster.channels.get(endpoint, self._purpose)
         self._metadata = self._cluster.token.metadata
-        answer = await send(way, self._request, self._answer, seconds, metadata=self._metadata)
-        header: ResponseHeader = cast("Any", answer).header
+        try:
+            answer = await send(way, self._request, self._answer, seconds, metadata=self._metadata)
+        except Error as failed:
+            if failed.facts.get("cluster_id"):
+                header = _header_of(failed)
+                self._cluster.observe(endpoint, header, is_serving=not failed.is_passing, outcome=failed.outcome)
+            raise
+        header = cast("Any", answer).header
+        if header.cluster_id:
+            self._cluster.observe(endpoint, header, is_serving=True, outcome="unknown")
         if isinstance(answer, GetTimeResponse) and not header.log_time_ms:
             raise Unavailable("NO_LEADER", f"{endpoint} does not know log time", StatusCode.UNAVAILABLE)
-        self._cluster.hear(header)
+        self._cluster.clock.hear(header.log_time_ms)
         return answer
 
     def _judge(self, endpoint: str, failed: Error) -> None:
         """Raise what no other attempt can mend."""
-        facts, endpoints = failed.facts, self._cluster.endpoints
-        endpoints.hint(facts.get("leader_endpoint", ""), int(facts.get("leader_term") or facts.get("term") or 0))
         if failed.reason == "REQUEST_TOO_OLD":
             self._cluster.clock.forget()
         self._tried.add(endpoint)
-        # What one replica lacks another may have; once all were asked it is the answer.
-        is_lacking = failed.reason in LACKING and endpoints.choose(self._tried) is not None
         was_unknown, self._unknown = self._unknown, self._has_effect and (self._unknown or failed.outcome == "unknown")
-        if failed.is_passing or is_lacking:
-            endpoints.failed(endpoint)
-            if failed.reason == TLS_FAILED:
-                self._misfits.add(endpoint)
+        if failed.reason in LACKING:
+            self._lacking = failed
+        elif not failed.is_passing:
+            if not failed.from_cluster or (failed.reason in BLIND and was_unknown):
+                failed.outcome = "unknown" if self._unknown else "absent"
+            raise failed
+        elif failed.from_cluster:
+            self._busy = failed
+        # A replica of an earlier release is still a good choice for other calls.
+        if failed.reason != "UNKNOWN_METHOD":
+            self._cluster.endpoints.failed(endpoint)
+        if failed.reason == TLS_FAILED:
+            self._misfits.add(endpoint)
+        # Errors of the client's own cluster say more.
+        if self._last is None or not isinstance(failed, WrongCluster):
             self._last = failed
-            return
-        if not failed.from_cluster or (failed.reason in BLIND and was_unknown):
-            failed.outcome = "unknown" if self._unknown else "absent"
-        raise failed
 
-    def _next_pause(self) -> float:
-        step, self._pause = self._pause, min(self._pause * 2, PAUSE_MAX)
-        asked = self._last.retry_after if self._last else None
-        # What the cluster asks of all its callers alike is spread as well.
-        return random.uniform(0, step) if asked is None else min(asked, PAUSE_MAX) * random.uniform(0.5, 1)
+    def _end_round(self) -> float:
+        """Forget which endpoints were tried, and return the seconds to wait before the next round."""
+        pause = self._backoff.pause(self._busy)
+        if self._lacking:
+            self._last = self._busy
+        self._lacking = self._busy = None
+        self._tried.clear()
+        self._misfits.clear()
+        return pause
+
+
+def _header_of(error: Error) -> ResponseHeader:
+    """Return the header fields that a replica repeats in its errors."""
+    facts = error.facts
+    return ResponseHeader(
+        cluster_id=facts.get("cluster_id", ""),
+        leader_endpoint=facts.get("leader_endpoint", ""),
+        leader_term=int(facts.get("leader_term") or facts.get("term") or 0),
+        log_time_ms=int(facts.get("log_time_ms") or 0),
+    )
 
 
 def _purpose(request: Message) -> Purpose:

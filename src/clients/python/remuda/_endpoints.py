@@ -2,7 +2,7 @@
 
 Any replica serves any call, so the leader is only the shortest way. Answers and errors say who leads, and may name a replica
 that was not configured, which is then added unless the set is fixed. A client with an access token calls only those to which
-nobody on the way can read it.
+nobody on the way can read it. An added endpoint may lead to a different cluster, so `Cluster.check` checks it first.
 """
 
 import random
@@ -11,6 +11,7 @@ import time
 from collections.abc import Container, Iterable
 from urllib.parse import urlsplit
 
+from remuda._identity import Identity
 from remuda._token import is_private
 from remuda.errors import invalid
 
@@ -18,6 +19,8 @@ from remuda.errors import invalid
 ENDPOINTS_MAX = 32
 # Seconds for which a replica that failed is passed over while there are others: about one election.
 PASSED_OVER = 1.0
+# The same for a learned address that has never responded. It is probably private to the cluster's network.
+NEVER_REACHED = 60.0
 
 
 class Endpoints:
@@ -39,6 +42,7 @@ class Endpoints:
                 message = f"{endpoint} is neither on this machine nor reached by TLS: {why}"
                 raise invalid(message)
         random.shuffle(self._in_turn)
+        self.identity = Identity(self._in_turn)
         self._fixed = fixed
         self._failed: dict[str, float] = {}
         self._leader: str | None = None
@@ -46,21 +50,31 @@ class Endpoints:
 
     @property
     def all(self) -> list[str]:
-        """Every endpoint, configured and learned."""
-        return sorted(self._in_turn)
+        """The configured endpoints, and the learned ones that have shown the id of the client's cluster."""
+        return sorted(filter(self.identity.is_accepted, self._in_turn))
 
     def choose(self, tried: Container[str]) -> str | None:
         """Choose the leader, else one that has not failed of late, else any; none when all were tried."""
         untried = [endpoint for endpoint in self._in_turn if endpoint not in tried]
-        since = time.monotonic() - PASSED_OVER
-        well = [endpoint for endpoint in untried if self._failed.get(endpoint, since) <= since]
+        well = [endpoint for endpoint in untried if self._is_preferred(endpoint)]
         if self._leader in well:
             return self._leader
+        untried.sort(key=lambda endpoint: (self.identity.is_foreign(endpoint), not self.identity.is_accepted(endpoint)))
         chosen = next(iter(well or untried), None)
         if chosen is not None:
             self._in_turn.remove(chosen)
             self._in_turn.append(chosen)
         return chosen
+
+    def _is_preferred(self, endpoint: str) -> bool:
+        since = time.monotonic() - (PASSED_OVER if self.identity.is_accepted(endpoint) else NEVER_REACHED)
+        return self._failed.get(endpoint, since) <= since and not self.identity.is_foreign(endpoint)
+
+    def forget_learned(self) -> None:
+        """Forget the leader and the learned endpoints, after the client has moved to another cluster."""
+        self._in_turn = [endpoint for endpoint in self._in_turn if endpoint in self.identity.configured]
+        self._leader = None
+        self._term = 0
 
     def succeeded(self, endpoint: str) -> None:
         """Take note that a replica answered."""

@@ -10,6 +10,7 @@ from collections import deque
 
 from grpc import StatusCode
 
+from remuda._backoff import Backoff
 from remuda._cluster import Cluster
 from remuda._rpc import Stream
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Unavailable
@@ -19,9 +20,8 @@ from remuda.v1.pool_pb2 import ListPoolsRequest, ListPoolsResponse
 # Seconds. Bookmarks come this often, so that a token is never older; a stream without them is dead.
 PROGRESS = 2
 SILENT = 8.0
-# The answer to the opening call, the pause after every replica was tried, and when a watch without a replica is given up.
+# The answer to the opening call, and when a watch without a replica is given up.
 OPEN = 5.0
-PAUSE = 0.2
 GIVE_UP = 60.0
 
 
@@ -39,6 +39,8 @@ class Events:
         self._endpoint = ""
         self._metadata = cluster.token.metadata
         self._tried: set[str] = set()
+        self._backoff = Backoff()
+        self._is_new_stream = True
         self._opening: asyncio.Task[Stream[WatchEventsResponse]] | None = None
         # When the first replica failed since one has served the watch. Whoever reads slowly has not waited for one.
         self._failing: float | None = None
@@ -116,18 +118,25 @@ class Events:
             request.start_revision = now.answer.header.revision + 1
         endpoint = self._cluster.endpoints.choose(self._tried)
         if endpoint is None:
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(self._backoff.pause())
             self._tried.clear()
             return await self._open()
         self._endpoint = endpoint
         self._tried.add(endpoint)
         way = self._cluster.channels.get(endpoint, "watches")
+        await self._cluster.check(way, OPEN)
         self._metadata = self._cluster.token.metadata
+        self._is_new_stream = True
         return await Stream.open(way, request, WatchEventsResponse, OPEN, metadata=self._metadata)
 
     def _take(self, message: WatchEventsResponse) -> None:
+        # Later messages may have been buffered for a long time, so they say nothing about the endpoint now.
+        if self._is_new_stream:
+            self._is_new_stream = False
+            self._cluster.observe(self._endpoint, message.header, is_serving=True)
         self._failing = None
         self._tried.clear()
+        self._backoff = Backoff()
         self._cluster.hear(message.header)
         self._gathered.extend(message.events)
         if message.more:
@@ -156,7 +165,7 @@ class Events:
         misfits = (
             failed.reason == TLS_FAILED
             and not self._request.resume_token
-            and len(self._tried) in (0, len(self._cluster.endpoints.all))
+            and (not self._tried or self._tried.issuperset(self._cluster.endpoints.all))
         )
         now = time.monotonic()
         self._failing = self._failing or now

@@ -15,10 +15,11 @@ import grpc
 from google.protobuf.message import Message
 
 from remuda import _rpc
-from remuda._cluster import Patience
-from remuda._connections import Way
+from remuda._cluster import Cluster, Patience
+from remuda._connections import Way, agent_address
 from remuda._lease import Lease
 from remuda._output import Output, Source
+from remuda._token import is_private
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import UNREACHABLE, Error, Unavailable
 from remuda.v1 import lease_pb2
@@ -253,8 +254,19 @@ class Execution:
                 return await _rpc.send(await self._agent(), request, answer, CALL)
             except Error as failed:
                 if not failed.is_passing or time.monotonic() > until:
-                    raise self._refusal(failed) from None
+                    refusal = self._refusal(failed)
+                    break
             pause = await self._find(pause)
+        # This is outside the handler, and `refusal` is deleted, so that no reference cycle keeps the caller's worker renewed.
+        try:
+            if refusal.reason in ("STALE_LEASE", "WORKER_NOT_FOUND"):
+                lease = self._lease
+                refusal.message += await _wrong_agent_note(
+                    lease.cluster, lease.worker, lease.epoch, lease.execution_endpoint
+                )
+            raise refusal from None
+        finally:
+            del refusal
 
     def _refusal(self, failed: Error) -> Error:
         """Say what an agent means that knows no ids: it misses the lease, which is in a field that it does not know."""
@@ -280,3 +292,22 @@ class Execution:
             if found.epoch == self._lease.epoch:
                 self._lease.execution_endpoint = found.execution_endpoint
         return min(pause * 2, PAUSE_MAX)
+
+
+async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint: str) -> str:
+    """Return an explanation if an agent at a loopback address has denied a lease that the cluster still has.
+
+    The lease names that address as the worker's host sees it, so on another machine it can lead to a different agent.
+    """
+    address = agent_address(endpoint)
+    if not is_private(address):
+        return ""
+    with suppress(Error):
+        request = lease_pb2.GetLeaseRequest(worker=worker)
+        found = (await cluster.ask(request, lease_pb2.GetLeaseResponse, ASK)).answer.lease
+        if found.epoch == epoch and not found.interrupted:
+            return (
+                f": the cluster still has this lease, so {address} probably leads to a different agent from this machine;"
+                " set `listen` and `advertise` of the worker's agent to an address that clients can reach"
+            )
+    return ""

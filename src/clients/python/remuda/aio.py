@@ -5,6 +5,7 @@ A client is used in one event loop at a time, and a worker in the one in which i
 
 import math
 import os
+import socket
 import time
 import uuid
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
@@ -102,9 +103,9 @@ class Client:
         Clusters with accounts want an access token: as a text, or in a file, which is read again when the token is refused. By
         default it is that of the file that REMUDA_TOKEN_FILE names, or of REMUDA_TOKEN.
 
-        `holder` is shown to people with each lease.
+        `holder` is shown to people with each lease. By default it is `user@host`, as for the command line.
         """
-        self._holder = holder
+        self._holder = holder or _default_holder()
         if not (token or token_file):
             token, token_file = os.environ.get("REMUDA_TOKEN", "").strip(), os.environ.get("REMUDA_TOKEN_FILE")
         variable = os.environ.get("REMUDA_ENDPOINTS", "")
@@ -284,6 +285,14 @@ class Client:
     ) -> None:
         """Close the client."""
         await self.close()
+
+
+def _default_holder() -> str:
+    """Return `user@host`, cut to the 64 characters that the cluster accepts."""
+    user = os.environ.get("USER") or os.environ.get("LOGNAME") or os.environ.get("USERNAME")
+    if not user:
+        user = f"uid-{os.getuid()}" if hasattr(os, "getuid") else "unknown"
+    return "".join(filter(str.isprintable, f"{user}@{socket.gethostname()}"))[:64]
 
 
 connect = Client

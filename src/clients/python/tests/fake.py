@@ -9,8 +9,8 @@ from google.protobuf.any_pb2 import Any
 from google.protobuf.message_factory import GetMessageClass
 
 from remuda._rpc import SERVED
-from remuda.status_pb2 import BadRequest, ErrorInfo, Status
-from remuda.v1 import cluster_pb2, lease_pb2, worker_pb2
+from remuda.status_pb2 import BadRequest, ErrorInfo, RetryInfo, Status
+from remuda.v1 import access_pb2, cluster_pb2, lease_pb2, worker_pb2
 from remuda.v1.header_pb2 import ResponseHeader
 
 WORKER = "pools/ci/workers/w-1"
@@ -20,22 +20,25 @@ METHODS = {
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-HEADER = ResponseHeader(log_time_ms=1_000_000, revision=9)
+HEADER = ResponseHeader(cluster_id="test", log_time_ms=1_000_000, revision=9)
 
 
 class Refusal(Exception):
     """What a replica or agent refuses a call with. Without a reason it was made on the way."""
 
-    def __init__(self, code, reason="", outcome="absent", field="", **facts):
+    def __init__(self, code, reason="", outcome="absent", field="", retry_ms=0, **facts):
         super().__init__(code, reason)
         self.code = getattr(grpc.StatusCode, code)
         self.trailer = ()
         if reason:
             info = ErrorInfo(reason=reason, domain="remuda", metadata={"outcome": outcome, **facts})
             bad = BadRequest(field_violations=[{"field": field, "description": "is wrong"}] if field else [])
+            retry = RetryInfo()
+            if retry_ms:
+                retry.retry_delay.FromMilliseconds(retry_ms)
             details = [
                 Any(type_url=f"type.googleapis.com/google.rpc.{name}", value=detail.SerializeToString())
-                for name, detail in (("ErrorInfo", info), ("BadRequest", bad))
+                for name, detail in (("ErrorInfo", info), ("BadRequest", bad), ("RetryInfo", retry))
             ]
             self.trailer = (("grpc-status-details-bin", Status(details=details).SerializeToString()),)
 
@@ -61,16 +64,18 @@ class Replica(grpc.GenericRpcHandler):
     A stream has one message, or those of an iterator.
     """
 
-    def __init__(self, *, streams=None, **scripts):
+    def __init__(self, *, streams=None, port=0, **scripts):
         """`streams` calls are taken at once on a connection; by default any number."""
         self.asked = defaultdict(list)
         self.tokens = []
         self.scripts = {
             "GetTime": [cluster_pb2.GetTimeResponse(header=HEADER)],
+            "WhoAmI": [access_pb2.WhoAmIResponse(header=HEADER)],
             "RenewLeases": renew,
             "AcquireWorker": grant,
             "GetWorker": [worker_pb2.GetWorkerResponse(header=HEADER)],
             "ReturnWorker": [lease_pb2.ReturnWorkerResponse(header=HEADER, return_name=f"{WORKER}/returns/8")],
+            "GetLease": [Refusal("NOT_FOUND", "LEASE_NOT_FOUND")],
             # Agents answer from the same scripts.
             "GetExecution": [Refusal("NOT_FOUND", "EXECUTION_NOT_FOUND")],
             "CancelAcquire": [lease_pb2.CancelAcquireResponse(header=HEADER, met="WAITER")],
@@ -81,7 +86,7 @@ class Replica(grpc.GenericRpcHandler):
         if streams:
             options.append(("grpc.max_concurrent_streams", streams))
         self.server = grpc.server(ThreadPoolExecutor(8 + 4 * (streams or 0)), (self,), options=options)
-        self.endpoint = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.endpoint = f"127.0.0.1:{self.server.add_insecure_port(f'127.0.0.1:{port}')}"
 
     def __enter__(self):
         self.server.start()

@@ -477,3 +477,21 @@ def test_a_file_without_a_buffer_gets_all_output():
     for file in (Narrow(), Silent()):
         asyncio.run(Sink(file, None).write(b"more than three"))
         assert file.written == b"more than three"
+
+
+def test_the_holder_is_the_user_and_host_by_default(monkeypatch):
+    monkeypatch.setenv("USER", "alice")
+    with Replica() as replica, remuda.connect(replica.endpoint) as client, client.lease("ci"):
+        pass
+    assert replica.asked["AcquireWorker"][0].holder == f"alice@{socket.gethostname()}"[:64]
+
+
+@pytest.mark.parametrize(("epoch", "is_named"), [(7, True), (8, False)])
+def test_an_agent_on_loopback_that_denies_a_current_lease_is_named(epoch, is_named):
+    lease = lease_pb2.GetLeaseResponse(lease={"epoch": epoch})
+    with Replica(Execute=[Refusal("FAILED_PRECONDITION", "STALE_LEASE")], GetLease=[lease]) as replica:
+        at_agent(replica)
+        with remuda.connect(replica.endpoint) as client, pytest.raises(remuda.LeaseLost) as raised:
+            with client.lease("ci") as worker:
+                worker.run(["true"])
+    assert (replica.endpoint in raised.value.message) == is_named

@@ -31,7 +31,7 @@ def time_ends(monkeypatch):
     return after_answers_of
 
 
-def write(*replicas, seconds=20.0, token=None, epoch=0):
+def write(*replicas, seconds=20.0, token=None, epoch=0, first=None):
     """Return a worker, and give the error if there is one."""
 
     async def run():
@@ -41,7 +41,8 @@ def write(*replicas, seconds=20.0, token=None, epoch=0):
             token=token,
         )
         try:
-            await cluster.write(ReturnWorkerRequest(epoch=epoch), ReturnWorkerResponse, Patience(seconds, seconds))
+            patience = Patience(seconds, seconds, first)
+            await cluster.write(ReturnWorkerRequest(epoch=epoch), ReturnWorkerResponse, patience)
         except Error as error:
             return error
         finally:
@@ -103,6 +104,40 @@ def test_what_one_replica_lacks_another_is_asked_for(code, lacks):
         assert write(one).reason == lacks
 
 
+@pytest.mark.parametrize(("code", "lacks"), [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD")])
+def test_a_dead_endpoint_does_not_hide_what_the_live_replica_lacks(code, lacks):
+    with socket.socket() as taken, Replica(ReturnWorker=[Refusal(code, lacks)]) as live:
+        taken.bind(("127.0.0.1", 0))
+        dead = f"127.0.0.1:{taken.getsockname()[1]}"
+        for first in (live.endpoint, dead):
+            assert write(live, dead, first=first).reason == lacks
+    assert len(live.asked["ReturnWorker"]) == 2
+
+
+def test_a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the_call():
+    responses = [Refusal("UNAVAILABLE", "NO_LEADER"), ReturnWorkerResponse(header=HEADER)] * 2
+    lacking = [Refusal("UNIMPLEMENTED", "UNKNOWN_METHOD")]
+    with Replica(ReturnWorker=lacking) as old, Replica(ReturnWorker=responses) as new:
+        for first in (old, new):
+            assert write(old, new, first=first.endpoint) is None
+
+
+@pytest.mark.parametrize("reason", ["NO_LEADER", "TOO_MANY_CALLS"])
+def test_retries_start_quickly_only_in_an_election_and_slow_down_in_a_long_outage(reason, monkeypatch):
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    responses = [Refusal("UNAVAILABLE", reason, retry_ms=200)] * 20 + [ReturnWorkerResponse(header=HEADER)]
+    with Replica(ReturnWorker=responses) as replica:
+        assert write(replica) is None
+    assert len(pauses) == 20
+    assert (sum(pauses[:4]) < 0.041) == (reason == "NO_LEADER")
+    assert all(0.1 <= pause <= 0.2 for pause in pauses[10:])
+
+
 def test_a_refused_token_is_replaced_by_the_one_that_its_file_has_by_then(tmp_path):
     file = tmp_path / "token"
     old, new = (f"remuda_ci_{digit * 64}" for digit in "12")
@@ -136,7 +171,9 @@ def test_an_answer_says_where_the_leader_is_and_what_was_answered():
         await cluster.channels.close()
 
     with Replica() as leader:
-        header = type(HEADER)(log_time_ms=1, leader_endpoint=f"http://{leader.endpoint}", leader_term=3)
+        header = type(HEADER)(
+            cluster_id="test", log_time_ms=1, leader_endpoint=f"http://{leader.endpoint}", leader_term=3
+        )
         with Replica(GetTime=[GetTimeResponse(header=header)]) as other:
             asyncio.run(run(other.endpoint))
     assert not other.asked["ReturnWorker"]
