@@ -21,6 +21,7 @@ fn what_is_copied_is_whole_or_missing() -> Result<()> {
     folders_go_there_and_back(&machine).context("folders")?;
     files_replace_files(&machine).context("files")?;
     links_and_devices_are_written_through(&machine).context("links and devices")?;
+    no_symlink_leads_out_of_the_destination(&machine).context("symlinks that lead out")?;
     a_large_file_replaces_another(&machine).context("a large file")?;
     all_kinds_are_copied(&machine).context("kinds")?;
     failures_change_nothing(&machine).context("failures")
@@ -65,6 +66,18 @@ fn links_and_devices_are_written_through(machine: &Machine) -> Result<()> {
          [ -L rc ] && [ -L stdout ] && [ -p pipe ] && cat dotfiles/rc shown piped; remuda exec -n -- rm new",
     )?;
     ensure!(said == "new\nnew\nnew\nnew\n", "{said}");
+    Ok(())
+}
+
+fn no_symlink_leads_out_of_the_destination(machine: &Machine) -> Result<()> {
+    let said = machine.ok(
+        "export REMUDA_LEASE=$PWD/lease.json; mkdir escape; cd escape; mkdir -p a b/up dest; ln -s .. a/up; \
+         echo theirs > b/up/notes; echo mine > notes; remuda cp . :escape; \
+         remuda cp :escape/a/. dest; remuda cp :escape/b/. dest 2>&1 | grep -c 'is a link to'; cat notes; \
+         remuda cp a/. :escape/dest; remuda cp b/. :escape/dest 2>&1 | grep -c 'is a link to'; \
+         remuda exec -n -- sh -c 'cat escape/notes; rm -r escape'",
+    )?;
+    ensure!(said == "1\nmine\n1\nmine\n", "{said}");
     Ok(())
 }
 

@@ -92,8 +92,7 @@ fn take(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Resul
     let path = at_home(paths.first().map_or(OsStr::new("."), OsString::as_os_str));
     let input = Input { stopped: stopped()? };
     widen(rustix::stdio::stdin());
-    // All files here are the job's in any case.
-    let target = Target { path, into_folder, confined: false };
+    let target = Target { path, into_folder, confined: true };
     receive(&target, BufReader::with_capacity(limits::DATA, input), report)
 }
 

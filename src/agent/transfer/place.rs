@@ -124,7 +124,7 @@ impl<'a> Placer<'a> {
                 };
                 self.bounds = fs::canonicalize(bounds).ok();
             }
-            if name.is_empty() && to.is_dir() {
+            if name.is_empty() && found.is_dir() && to.is_dir() {
                 // What is said of the folder itself is said of the one that the copy was made from.
                 match fs::read_dir(&path) {
                     Ok(entries) => self.run(Step::Merge(entries, to, None)),
@@ -170,6 +170,7 @@ impl<'a> Placer<'a> {
         };
         if old.is_symlink() && !new.is_symlink() {
             let real = behind_links(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
+            let real = resolve(&real)?;
             if !self.reaches(&real) {
                 let real = shown(&real);
                 return Err(io::Error::other(format!("is a link to {real}: name that one to have it written")));
@@ -186,13 +187,21 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// Whether a link may be followed to this path.
+    /// Returns `true` if a symlink may be followed to `path`, which must have been resolved.
     fn reaches(&self, path: &Path) -> bool {
-        let inside = |bounds: &PathBuf| {
-            let folder = path.parent().and_then(|folder| fs::canonicalize(folder).ok());
-            folder.is_some_and(|folder| folder.starts_with(bounds))
-        };
-        !self.confined || self.bounds.as_ref().is_some_and(inside)
+        !self.confined || self.bounds.as_ref().is_some_and(|bounds| path.starts_with(bounds))
+    }
+}
+
+/// Resolves all symlinks and `..` components in an absolute path whose last component need not exist.
+///
+/// Resolving only the parent is not enough: the parent of both `dest/..` and `dest/link/.` is `dest`.
+fn resolve(path: &Path) -> io::Result<PathBuf> {
+    match (fs::canonicalize(path), path.parent(), path.file_name()) {
+        (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
+            Ok(fs::canonicalize(parent)?.join(name))
+        }
+        (resolved, ..) => resolved,
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Target {
     pub path: PathBuf,
     /// It must be a folder: there are several files.
     pub into_folder: bool,
-    /// Whether the files are of somebody else's making. Links that are found below the path then lead to no place outside it.
+    /// Whether to refuse symlinks below `path` that lead out of it. An earlier copy may have planted them.
     pub confined: bool,
 }
 

@@ -164,9 +164,50 @@ fn no_link_leads_a_confined_copy_out_of_its_place() {
     assert!(said.len() == 1 && said[0].contains("is a link to"), "{said:?}");
     assert!(fs::read_dir(path("outside")).unwrap().next().is_none());
     assert!(path("out/real/file").is_file(), "within the place links are followed");
-    // On a worker all is the job's own.
+    // An unconfined copy follows every link.
     assert_eq!(copied(&[&path("second/.")], &path("out"), false), Ok(vec![]));
     assert!(path("outside/key").is_file());
+}
+
+#[test]
+fn a_confined_copy_resolves_the_whole_target_of_a_symlink() {
+    for target in ["..", "../", "./..", "inner/../..", "exit/.", "exit/", "exit/out/.."] {
+        let place = tempfile::tempdir().unwrap();
+        let path = |name: &str| place.path().join(name);
+        for directory in ["first/inner", "second/up", "out"] {
+            fs::create_dir_all(path(directory)).unwrap();
+        }
+        symlink(place.path(), path("first/exit")).unwrap();
+        symlink(target, path("first/up")).unwrap();
+        fs::write(path("second/up/notes"), "theirs").unwrap();
+        fs::write(path("notes"), "mine").unwrap();
+
+        assert_eq!(copied(&[&path("first/.")], &path("out"), true), Ok(vec![]));
+        let said = copied(&[&path("second/.")], &path("out"), true).unwrap();
+        assert_eq!(fs::read_to_string(path("notes")).unwrap(), "mine", "{target}");
+        assert!(said.len() == 1 && said[0].contains("is a link to"), "{target}: {said:?}");
+    }
+}
+
+#[test]
+fn an_unnamed_symlink_is_not_read_as_a_directory() {
+    let place = tempfile::tempdir().unwrap();
+    let path = |name: &str| place.path().join(name);
+    for directory in ["out", "outside"] {
+        fs::create_dir(path(directory)).unwrap();
+    }
+    fs::write(path("outside/notes"), "mine").unwrap();
+    let target = path("outside").into_os_string().into_vec();
+    let link = CopiedFile { kind: FileKind::Link.into(), target, ..CopiedFile::default() };
+    let mut stream = Vec::new();
+    for part in [Part::Begin(link), Part::End(CopiedEnd::default()), Part::Done(CopyDone {})] {
+        parts::add(part, &mut stream);
+    }
+
+    let (mut report, _) = report();
+    receive(&Target { path: path("out"), into_folder: false, confined: true }, &stream[..], &mut report).unwrap();
+    assert!(path("outside/notes").exists());
+    assert_eq!(report.failures(), 1);
 }
 
 #[test]

@@ -153,6 +153,8 @@ struct Arrival {
     tar: Option<Child>,
     part: Part,
     to: PathBuf,
+    /// Whether the user named the directory that contains `to`, rather than `to` itself.
+    into_directory: bool,
     name: String,
     /// `file` or `folder`, in the beginning with what follows.
     kind: Vec<u8>,
@@ -161,12 +163,14 @@ struct Arrival {
 impl Arrival {
     fn new(to: &str, name: &str) -> Result<Self, Failure> {
         let to = Path::new(to);
+        let into_directory = to.is_dir();
         // Where only the content comes into a folder, the one above it may be somebody else's.
-        let (beside, to) = if to.is_dir() { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
+        let (beside, to) =
+            if into_directory { (to, to.join(name)) } else { (to.parent().unwrap_or(to), to.to_owned()) };
         let part = Part(beside.join(format!(".remuda-{}", uuid::Uuid::new_v4().simple())));
         let made = DirBuilder::new().mode(0o700).create(&part.0);
         made.map_err(|error| Failure::other(format!("cannot write beside {}: {error}", to.display())))?;
-        Ok(Self { tar: None, part, to, name: name.to_owned(), kind: Vec::new() })
+        Ok(Self { tar: None, part, to, into_directory, name: name.to_owned(), kind: Vec::new() })
     }
 
     async fn take(&mut self, data: &[u8]) -> Result<(), Failure> {
@@ -202,6 +206,7 @@ impl Arrival {
         let kind = String::from_utf8_lossy(&self.kind).into_owned();
         let mut place = Command::new("sh");
         place.args(["-c", SCRIPT, "sh", "place"]).env("part", &self.part.0).env("to", &self.to).env("name", &self.name);
+        place.env("into", if self.into_directory { "yes" } else { "" });
         place.env("kind", kind).stdin(Stdio::null()).kill_on_drop(true);
         let mut place = place.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
         if ends_well(&mut place).await { Ok(()) } else { Err(self.unwritten()) }
@@ -231,6 +236,24 @@ impl Drop for Part {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_symlink_in_the_destination_directory_is_not_followed() {
+        let place = tempfile::tempdir().unwrap();
+        let path = |name: &str| place.path().join(name);
+        for directory in ["source", "out"] {
+            std::fs::create_dir(path(directory)).unwrap();
+        }
+        std::fs::write(path("source/notes"), "theirs").unwrap();
+        std::fs::write(path("notes"), "mine").unwrap();
+        std::os::unix::fs::symlink("../notes", path("out/notes")).unwrap();
+        let sent = Command::new("sh").args(["-c", SCRIPT, "sh", "send"]).arg(path("source/notes")).output().await;
+
+        let mut arrival = Arrival::new(path("out").to_str().unwrap(), "notes").unwrap();
+        arrival.take(&sent.unwrap().stdout).await.unwrap();
+        assert!(arrival.place().await.is_err());
+        assert_eq!(std::fs::read_to_string(path("notes")).unwrap(), "mine");
+    }
 
     #[test]
     fn what_arrives_is_kept_in_the_folder_that_it_comes_into() {

@@ -319,7 +319,7 @@ class Receiver:
         try:
             for each in self._parts():
                 if each.HasField("begin"):
-                    way = self._enter(way, os.fsdecode(each.begin.name), is_first=not opened)
+                    way = self._enter(way, os.fsdecode(each.begin.name), opened[-1][0] if opened else None)
                     opened.append((each.begin, self._make(way, each.begin)))
                 elif each.HasField("data") and (file := opened[-1][1]):
                     file.seek(each.data.offset)
@@ -339,8 +339,11 @@ class Receiver:
                 if file:
                     file.close()
 
-    def _enter(self, way: Path, name: str, *, is_first: bool) -> Path:
+    def _enter(self, way: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
         """Go on to a file. A name is one name, so that nothing is made outside the folder."""
+        if parent is not None and parent.kind != copy_pb2.FILE_KIND_FOLDER:
+            raise OSError("invalid copy stream: the parent of an entry is not a directory")
+        is_first = parent is None
         if name in (".", "..") or "/" in name or "\0" in name or not (name or is_first):
             raise OSError("this is no copy: a name is none")
         if is_first:
@@ -385,8 +388,10 @@ class Receiver:
                 self._report.fail(
                     path.relative_to(self._arrived[-1][0].parent), "is of a kind that this release does not know"
                 )
+                self._missing.add(path)
         except OSError as failed:
             self._report.fail(path.relative_to(self._arrived[-1][0].parent), failed)
+            self._missing.add(path)
 
     def _earlier(self, target: str) -> Path:
         """Find a file of this copy that came before."""
@@ -410,7 +415,8 @@ class Receiver:
                 continue
             to = self._to
             if is_there:
-                to /= name
+                # Without a name, the entry must not replace a symlink through which the destination was named.
+                to = to / name if name else bounds
             elif self._is_folder and (len(self._arrived) > 1 or not path.is_dir()):
                 # One that is asked for by a slash.
                 to.mkdir(exist_ok=True)
@@ -444,8 +450,9 @@ class _Placer:
             return
         there = stat.S_IFMT(old.st_mode)
         if there == stat.S_IFLNK != kind:
-            real = _follow(to)
-            if real is None or not real.parent.resolve().is_relative_to(self._bounds):
+            # Resolving only the parent is not enough, because the parent of `dest/..` is `dest`.
+            real = to.resolve() if _follow(to) else None
+            if real is None or not real.is_relative_to(self._bounds):
                 raise OSError(f"is a link to {to.readlink()}: name that one to have it written")
             self._put(new, real, is_named=is_named)
         elif kind == there == stat.S_IFDIR:

@@ -89,6 +89,7 @@ class Arrival:
         to = Path(target).absolute()
         is_folder = to.is_dir()
         self._to = to / self._name if is_folder else to
+        self._into = "yes" if is_folder else ""
         # Where only the content comes into a folder, the one above it may be somebody else's.
         self._part = (to if is_folder else to.parent) / f".remuda-{uuid.uuid4().hex}"
         self._kind = b""
@@ -130,6 +131,7 @@ class Arrival:
 
     async def _run(self, part: str, stdin: int = DEVNULL) -> Process:
         names = {"part": str(self._part), "to": str(self._to), "name": self._name, "kind": self._kind.decode()}
+        names["into"] = self._into
         return await asyncio.create_subprocess_exec(
             "sh", "-c", SCRIPT, "sh", part, env={**os.environ, **names}, stdin=stdin, stderr=self._said
         )

@@ -21,9 +21,9 @@ send() {
 # Takes what comes for `$1`. `$2` is its name if `$1` is a folder that it comes into, `$3` an id.
 receive() {
   set -e
-  to=$1 name=$2
+  to=$1 name=$2 into=
   read -r kind
-  if [ -d "$to" ]; then to=$to/$name; fi
+  if [ -d "$to" ]; then to=$to/$name into=yes; fi
   part=$(dirname "$to")/.remuda-$3
   trap remove EXIT
   trap 'exit 1' HUP INT TERM
@@ -38,9 +38,27 @@ unpack() {
   exec tar -xpof - -C "$part"
 }
 
+# Fails if `place` would write through a symlink that the user did not name: an earlier copy may have planted it.
+# `$into` is not empty if the user named the directory that contains `$to`.
+refuse_links() {
+  check='for each; do
+    if [ -L "$to${each#"$part"}" ]; then
+      printf "%s is a link to %s: name that one to have it written\n" "$to${each#"$part"}" "$(readlink "$to${each#"$part"}")" >&2
+      exit 1
+    fi
+  done'
+  if [ -n "$into" ] && [ "$name" != . ]; then
+    to=$to part=$part sh -c "$check" sh "$part"
+  fi
+  if [ "$kind" != file ] && [ -d "$to" ]; then
+    to=$to part=$part find "$part/." ! -name . ! -type l -exec sh -c "$check" sh {} +
+  fi
+}
+
 # Moves what was unpacked in `$part` to `$to`. A folder that is there already keeps what else is in it.
 place() {
   set -e
+  refuse_links
   if [ "$kind" = file ]; then
     if [ -d "$to" ]; then
       echo "$to is a folder" >&2

@@ -1,12 +1,16 @@
 """What is read on one side is in its place on the other, and nothing else has changed."""
 
+import asyncio
 import io
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from remuda import _script
 from remuda._files import Receiver, Report, Sender
+from remuda.agent.v1 import copy_pb2
 
 
 def copy(source, target):
@@ -92,6 +96,99 @@ def test_no_link_leads_out_of_the_folder_that_was_named(tmp_path):
     with pytest.raises(OSError, match="is a link to"):
         copy(f"{tmp_path}/second/.", tmp_path / "out")
     assert list((tmp_path / "outside").iterdir()) == []
+
+
+@pytest.mark.parametrize("target", ["..", "../", "inner/../..", "exit/.", "exit/out/.."])
+def test_the_whole_target_of_a_symlink_is_resolved(target, tmp_path):
+    for directory in ("first/inner", "second/up", "out"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "first/exit").symlink_to(tmp_path)
+    (tmp_path / "first/up").symlink_to(target)
+    (tmp_path / "second/up/notes").write_text("theirs")
+    (tmp_path / "notes").write_text("mine")
+    copy(f"{tmp_path}/first/.", tmp_path / "out")
+    with pytest.raises(OSError, match="is a link to"):
+        copy(f"{tmp_path}/second/.", tmp_path / "out")
+    assert (tmp_path / "notes").read_text() == "mine"
+
+
+def receive_entries(entries, target):
+    """Receive a hand-made stream. Each entry is (name, kind, link target), or None to end the last open entry."""
+    stream, report = io.BytesIO(), Report()
+    sender = Sender(stream.write, report)
+    for entry in entries:
+        if entry is None:
+            sender._end()
+        else:
+            name, kind, link = entry
+            file = copy_pb2.CopiedFile(name=name, kind=kind, mode=0o777, target=os.fsencode(link))
+            sender._add(copy_pb2.CopyPart(begin=file))
+    sender._add(copy_pb2.CopyPart(done=copy_pb2.CopyDone()))
+    sender._flush()
+    stream.seek(0)
+    Receiver(str(target), stream.read, report).receive()
+    report.check()
+
+
+@pytest.mark.parametrize("case", ["file inside a link", "name used twice", "unnamed link"])
+def test_a_malformed_stream_changes_nothing_outside_the_destination(case, tmp_path):
+    outside = tmp_path / "outside"
+    outside.mkdir(0o700)
+    (tmp_path / "real").mkdir()
+    (tmp_path / "out").symlink_to("real")
+    directory = (b"d", copy_pb2.FILE_KIND_FOLDER, "")
+    link = (b"x", copy_pb2.FILE_KIND_LINK, outside)
+    file = (b"new", copy_pb2.FILE_KIND_FILE, "")
+    entries = {
+        "file inside a link": [link, file, None, None],
+        "name used twice": [directory, link, None, (b"x", copy_pb2.FILE_KIND_PIPE, ""), None, None],
+        "unnamed link": [(b"", copy_pb2.FILE_KIND_LINK, outside), None, file, None],
+    }
+    with pytest.raises(OSError, match=r"not a directory|File exists|is a folder here"):
+        receive_entries(entries[case], tmp_path / "out")
+    assert (list(outside.iterdir()), outside.stat().st_mode & 0o777) == ([], 0o700)
+
+
+def download_with_script(source, target):
+    """Copy as from an agent of an earlier release."""
+    sent = subprocess.check_output(["/bin/sh", "-c", _script.SCRIPT, "sh", "send", source])
+
+    async def download():
+        arrival = _script.Arrival(str(target), source)
+        try:
+            await arrival.write(sent)
+            await arrival.place()
+        finally:
+            await arrival.close()
+
+    asyncio.run(download())
+
+
+def upload_with_script(source, target):
+    """Copy as to an agent of an earlier release."""
+    script = ["/bin/sh", "-c", _script.SCRIPT, "sh"]
+    sent = subprocess.check_output([*script, "send", source])
+    command = [*script, "receive", target, _script._name(source), "id"]
+    done = subprocess.run(command, input=sent, capture_output=True, check=False)
+    if done.returncode:
+        raise OSError(done.stderr.decode())
+
+
+@pytest.mark.parametrize("transfer", [download_with_script, upload_with_script])
+@pytest.mark.parametrize("source", ["second/.", "second/notes"])
+def test_the_script_writes_only_through_a_symlink_that_was_named(transfer, source, tmp_path):
+    for directory in ("first", "second", "out"):
+        (tmp_path / directory).mkdir()
+    (tmp_path / "first/notes").symlink_to("../notes")
+    (tmp_path / "second/notes").write_text("theirs")
+    (tmp_path / "notes").write_text("mine")
+    for _ in range(2):
+        transfer(f"{tmp_path}/first/.", tmp_path / "out")
+    with pytest.raises(OSError, match="is a link to"):
+        transfer(f"{tmp_path}/{source}", tmp_path / "out")
+    assert (tmp_path / "notes").read_text() == "mine"
+    transfer(f"{tmp_path}/second/notes", tmp_path / "out/notes")
+    assert (tmp_path / "notes").read_text() == "theirs"
 
 
 def test_a_copy_that_is_cut_changes_nothing(source, tmp_path):
