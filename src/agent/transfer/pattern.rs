@@ -94,7 +94,8 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
         match (taken, &mut again) {
             (Some((used, length)), _) => (at, from) = (at + used, from + length),
             (None, Some((star, tried))) => {
-                *tried += 1;
+                // The star takes one more character. Resuming inside a character would match its remaining bytes.
+                *tried += first(&name[*tried..]).1;
                 (at, from) = (*star + 1, *tried);
             }
             (None, None) => return false,
@@ -160,6 +161,8 @@ mod tests {
             ("?", ["a", "ä"], ["", "ab"]),
             ("[a-c]x", ["ax", "cx"], ["dx", "x"]),
             ("[!a-c]", ["d", "ü"], ["b", "dd"]),
+            ("*[!é]", ["e", "éa"], ["é", "café"]),
+            ("*??", ["€€", "a€"], ["€", "🦀"]),
             ("[]-]", ["]", "-"], ["[", "a"]),
             ("[ab", ["[ab", "[ab"], ["a", "b"]),
         ] {
