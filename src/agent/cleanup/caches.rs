@@ -35,7 +35,7 @@ use super::walk::Walker;
 use crate::folders::caches::{self, MEASURED, Measured, Piece, SHARED, TRASH};
 use crate::host::{Host, Roots};
 use crate::os::{open, record};
-use crate::processes::{Control, StepError, Tally};
+use crate::processes::{Control, StepError, Tally, log_and_continue};
 
 mod limits {
     /// Folders within each other in a cache, each of which is open while it is measured. A piece with more counts as too large.
@@ -177,7 +177,9 @@ pub(super) fn make_room(
     is_short: impl Fn() -> io::Result<bool>,
 ) -> Result<(), StepError> {
     let (stores, walker) = (stores(host), || Walker::new(control, host.capabilities().openat2));
-    stores.iter().try_for_each(|store| empty_trash(store, walker()))?;
+    for store in &stores {
+        log_and_continue(empty_trash(store, walker()), "delete discarded caches", store)?;
+    }
     let kept = stores.iter().flat_map(|store| caches::kept_in(store).into_iter().map(move |cache| (store, cache)));
     let kept = kept.map(|(store, cache)| (caches::record_of(&cache).map(|record| record.used), store, cache));
     for (_, store, cache) in BTreeSet::from_iter(kept) {
@@ -185,8 +187,8 @@ pub(super) fn make_room(
             break;
         }
         tracing::info!(cache = %cache.display(), "dropped: the disk is short");
-        caches::discard(store, &cache)?;
-        empty_trash(store, walker())?;
+        let discarded = caches::discard(store, &cache).map_err(StepError::from);
+        log_and_continue(discarded.and_then(|()| empty_trash(store, walker())), "evict a cache", &cache)?;
     }
     Ok(())
 }
@@ -228,8 +230,13 @@ impl Tending {
 
 fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
     // A worker that has left the settings is never cleaned again. All others are known by the time that one is cleaned.
-    let served: BTreeSet<_> = host.others("")?.iter().map(|roots| caches::store(&roots.folder())).collect();
-    bounds.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+    match host.others("") {
+        Ok(workers) => {
+            let served: BTreeSet<_> = workers.iter().map(|roots| caches::store(&roots.folder())).collect();
+            bounds.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+        }
+        Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
+    }
     for (store, most) in bounds {
         for cache in caches::kept_in(&store).into_iter().filter(|_| most > 0) {
             match measure(&cache, control) {
@@ -237,8 +244,44 @@ fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control)
                 measured => measured?,
             }
         }
-        trim(&store, most)?;
-        empty_trash(&store, Walker::new(control, host.capabilities().openat2).resting())?;
+        log_and_continue(trim(&store, most).map_err(StepError::from), "trim a worker's caches", &store)?;
+        let walker = Walker::new(control, host.capabilities().openat2).resting();
+        log_and_continue(empty_trash(&store, walker), "delete discarded caches", &store)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::host::trial::{Bench, NEVER};
+
+    /// Gives two workers a cache each. The first one's cannot be discarded, because its trash is a regular file.
+    /// Returns the second worker's cache.
+    fn cache_behind_a_broken_store(host: &Host) -> PathBuf {
+        let [broken, healthy] = ["a", "b"].map(|name| caches::store(&host.state().join("workers").join(name)));
+        for store in [&broken, &healthy] {
+            fs::create_dir_all(store.join("cache")).unwrap();
+        }
+        fs::write(broken.join(TRASH), "").unwrap();
+        healthy.join("cache")
+    }
+
+    #[test]
+    fn trimming_continues_after_one_workers_error() {
+        let bench = Bench::plain(&["cgroup"]);
+        let cache = cache_behind_a_broken_store(bench.roots.host());
+        let result = tend(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
+        assert!(!cache.exists(), "{result:?}");
+    }
+
+    #[test]
+    fn eviction_from_a_full_disk_continues_after_one_workers_error() {
+        let bench = Bench::plain(&["cgroup"]);
+        let cache = cache_behind_a_broken_store(bench.roots.host());
+        let result = make_room(bench.roots.host(), &Control::new(NEVER, &CancellationToken::new()), || Ok(true));
+        assert!(!cache.exists(), "{result:?}");
+    }
 }

@@ -8,6 +8,7 @@
 //! Never here: what is out of every job's reach; see `folders::aside`.
 
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use super::walk::{Walker, is_low};
 use crate::folders::aside;
 use crate::host::Host;
 use crate::os::open;
-use crate::processes::{Control, StepError};
+use crate::processes::{Control, StepError, log_and_continue};
 use crate::roots;
 
 /// How long btrfs may take to count what was deleted as free.
@@ -129,25 +130,36 @@ fn wait_for_btrfs(folder: &impl AsFd, least: FreeDisk, control: &Control) -> Res
     Ok(())
 }
 
-/// Deletes all that is closed, of every worker. An error out of time, cancelled, or where a folder cannot be read.
+/// Deletes all that is closed, of every worker. An I/O error in one worker's directory is logged and does not stop the others.
 pub(super) fn delete<'a>(
     host: &Host,
     control: &'a Control,
     pace: impl Fn(Walker<'a>) -> Walker<'a>,
 ) -> Result<(), StepError> {
-    let openat2 = host.capabilities().openat2;
     for place in aside::all(host)? {
-        let Some(top) = open::open_folder(&place, openat2)? else { continue };
-        for name in names(top.as_fd())?.iter().filter(|name| aside::is_closed(host, top.as_fd(), name)) {
-            let mut walker = pace(Walker::new(control, openat2));
-            walker.remove_entry(top.as_fd(), name)?;
-            let removed = walker.removed;
-            let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-            tracing::debug!(folder = %place.display(), ?name, removed, stays, "deleted what an ended job has left");
-            if stays {
-                // Should that fail, it is tried again here.
-                let _ = aside::leave_to_cleaning(top.as_fd(), name);
-            }
+        log_and_continue(delete_in(host, &place, control, &pace), "delete the files of ended jobs", &place)?;
+    }
+    Ok(())
+}
+
+/// Deletes the closed directories in one worker's `aside` directory.
+fn delete_in<'a>(
+    host: &Host,
+    place: &Path,
+    control: &'a Control,
+    pace: impl Fn(Walker<'a>) -> Walker<'a>,
+) -> Result<(), StepError> {
+    let openat2 = host.capabilities().openat2;
+    let Some(top) = open::open_folder(place, openat2)? else { return Ok(()) };
+    for name in names(top.as_fd())?.iter().filter(|name| aside::is_closed(host, top.as_fd(), name)) {
+        let mut walker = pace(Walker::new(control, openat2));
+        walker.remove_entry(top.as_fd(), name)?;
+        let removed = walker.removed;
+        let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        tracing::debug!(folder = %place.display(), ?name, removed, stays, "deleted what an ended job has left");
+        if stays {
+            // Should that fail, it is tried again here.
+            let _ = aside::leave_to_cleaning(top.as_fd(), name);
         }
     }
     Ok(())

@@ -115,7 +115,9 @@ impl Archive {
             index.remove(&epoch);
             drop(index);
             match fs::remove_dir_all(self.folder_of(epoch)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(epoch, %error, "cannot delete the output of a job; will try again after a restart");
+                }
                 _ => {}
             }
         }
@@ -171,6 +173,17 @@ mod tests {
             index.remove(&epoch);
         }
         (1..).zip(jobs.chars()).filter(|(epoch, _)| index.contains_key(epoch)).map(|(_, letter)| letter).collect()
+    }
+
+    #[test]
+    fn trimming_continues_after_a_job_that_cannot_be_deleted() {
+        let state = tempfile::tempdir().unwrap();
+        let archive = Archive::new(state.path(), 1, Duration::ZERO);
+        make_folder(&archive.folder_of(2)).unwrap();
+        // `remove_dir_all` fails on a regular file.
+        fs::write(archive.folder_of(1), "").unwrap();
+        let result = archive.trim(|| Ok(false));
+        assert!(!archive.folder_of(2).exists(), "{result:?}");
     }
 
     #[test]

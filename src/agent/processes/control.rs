@@ -9,6 +9,7 @@
 //! Never here: what a step does.
 
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
@@ -40,6 +41,18 @@ pub(crate) enum StepError {
     /// The system says no.
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+/// Logs and drops an I/O error that concerns only `path`, so that a batch can continue with its other items.
+/// Cancellation and timeouts are passed on, because they apply to the whole batch.
+pub(crate) fn log_and_continue(result: Result<(), StepError>, action: &str, path: &Path) -> Result<(), StepError> {
+    match result {
+        Err(StepError::Io(error)) => {
+            tracing::warn!(path = %path.display(), %error, "cannot {action}; will try again later");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// A step's bounds.

@@ -13,7 +13,7 @@ mod stop;
 mod strays;
 mod target;
 
-pub(crate) use control::{Backoff, Control, StepError};
+pub(crate) use control::{Backoff, Control, StepError, log_and_continue};
 pub(crate) use evidence::{EVIDENCE_BYTES, Evidence, Tally, cut};
 pub(crate) use search::Scope;
 pub(crate) use stop::{kill, stop, stop_lease};

@@ -30,7 +30,7 @@ use super::lease;
 use super::source::Source;
 use super::store::{self, Current};
 use crate::host::{Host, Roots};
-use crate::processes::{Control, StepError};
+use crate::processes::{Control, StepError, log_and_continue};
 
 mod limits {
     use std::time::Duration;
@@ -238,9 +238,7 @@ impl Templates {
                 let name = folder.file_name().to_string_lossy().into_owned();
                 let pool = name.strip_suffix(builder::NAME).and_then(|pool| pool.strip_suffix('.'));
                 if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
-                    let builder = Builder { roots: builder::roots_of(&host, pool)?, cancel: self.stop.clone() };
-                    builder.clear().await?;
-                    Current::remove(&builder.roots.kept())?;
+                    log_and_continue(self.release(pool).await, "release a pool's template", &folder.path())?;
                 }
             }
             Ok::<_, StepError>(())
@@ -249,6 +247,13 @@ impl Templates {
             tracing::warn!(%error, "cannot delete the templates that nothing uses");
         }
         self.deletes.notify_one();
+    }
+
+    /// Stops the pool's builder and drops its hold on the pool's template.
+    async fn release(&self, pool: &str) -> Result<(), StepError> {
+        let builder = Builder { roots: builder::roots_of(&self.host, pool)?, cancel: self.stop.clone() };
+        builder.clear().await?;
+        Ok(Current::remove(&builder.roots.kept())?)
     }
 }
 

@@ -72,9 +72,12 @@ impl Source {
             let system =
                 if *self == Self::Host { System::host(top, &[host.state(), &templates]) } else { System::folder(top) };
             let seen = system.walk(into, control)?;
+            // An error in one template must not leave the closed files readable in the others.
+            let mut withdrawn = Ok(());
             for template in store::all(&templates).iter().filter(|template| template.is_of_host) {
-                snapshot::withdraw(&template.folder.join(BASE), &seen.closed)?;
+                withdrawn = withdrawn.and(snapshot::withdraw(&template.folder.join(BASE), &seen.closed));
             }
+            withdrawn?;
             match into {
                 Some(into) if packages::are_changing(top) || packages::stamp(top) != before => {
                     fs::remove_dir_all(into)?

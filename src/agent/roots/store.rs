@@ -161,8 +161,10 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
             && let Some(worker) = host.others("")?.first()
         {
             tracing::info!(template = %template.display(), "deleting a template that nothing uses");
-            discard(&template, worker)?;
-            has_discarded = true;
+            match discard(&template, worker) {
+                Ok(()) => has_discarded = true,
+                Err(error) => tracing::warn!(template = %template.display(), %error, "cannot delete a template"),
+            }
         }
     }
     Ok(has_discarded)

@@ -86,3 +86,18 @@ async fn what_cannot_be_deleted_later_is_left_to_the_next_run_and_reported() {
     assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
     assert!(precious.exists());
 }
+
+#[test]
+fn deferred_deletion_continues_after_one_workers_error() {
+    let bench = Bench::without(&["cgroup"]);
+    if !bench.roots.host().capabilities().own_uid {
+        return skip("jobs have the agent's user");
+    }
+    // A stray file among the workers has no `aside` to open.
+    fs::write(bench.roots.host().state().join("workers/stray"), "").unwrap();
+    let leftover = bench.roots.aside().join("8-1");
+    fs::create_dir(&leftover).unwrap();
+    fs::set_permissions(&leftover, fs::Permissions::from_mode(0o700)).unwrap();
+    deleted(&bench);
+    assert!(!leftover.exists());
+}
