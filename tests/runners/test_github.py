@@ -4,6 +4,10 @@ import base64
 import json
 import shutil
 import subprocess
+import threading
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -40,6 +44,12 @@ class Github:
     def queue(self, *labels):
         return f"job-{self.ask('jobs', {'scaleSetId': self.set(), 'labels': labels})['runnerRequestId']}"
 
+    def cancel(self, job):
+        self.ask(f"jobs/{job.removeprefix('job-')}/complete", {"result": "canceled"})
+
+    def states(self):
+        return [job["state"] for job in self.ask("state")["jobs"]]
+
     def fault(self, endpoint, times=1, **response):
         self.ask("faults", {"endpoint": endpoint, "response": {"kind": "status", **response}, "times": times})
 
@@ -47,6 +57,56 @@ class Github:
         until(lambda: all(job["state"] == "completed" for job in self.ask("state")["jobs"]))
         self.farm.settles()
         assert not self.ask("state")["runners"]
+
+
+class Proxy(ThreadingHTTPServer):
+    """Sits between the engine and the emulator, and removes the runner's name from messages of some types."""
+
+    def __init__(self, github):
+        super().__init__(("127.0.0.1", next(github.farm.ports)), ProxyHandler)
+        self.upstream = github.url.removeprefix("http://")
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.unnamed = set()
+        self.refused_removals = 0
+
+    def edit(self, body):
+        text = body.decode().replace(self.upstream, self.address)
+        self.refused_removals += "JobStillRunningException" in text
+        if "RunnerScaleSetJobMessages" not in text:
+            return text.encode()
+        message = json.loads(text)
+        events = json.loads(message["body"])
+        events = [event | {"runnerName": ""} if event["messageType"] in self.unnamed else event for event in events]
+        return json.dumps(message | {"body": json.dumps(events)}).encode()
+
+
+class ProxyHandler(BaseHTTPRequestHandler):
+    def forward(self):
+        # Either side may be gone at the end of a test.
+        with suppress(OSError), closing(HTTPConnection(self.server.upstream, timeout=30)) as upstream:
+            request = self.rfile.read(int(self.headers["content-length"] or 0))
+            upstream.request(self.command, self.path, request, dict(self.headers))
+            response = upstream.getresponse()
+            body = self.server.edit(response.read())
+            self.send_response(response.status)
+            self.send_header("content-length", len(body))
+            self.end_headers()
+            self.wfile.write(body)
+
+    do_GET = do_POST = do_PATCH = do_DELETE = forward  # noqa: N815
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def proxied(farm):
+    github = Github(farm)
+    with Proxy(github) as proxy:
+        threading.Thread(target=proxy.serve_forever).start()
+        github.url = f"http://{proxy.address}"
+        yield github, proxy
+        proxy.shutdown()
 
 
 def test_more_jobs_than_workers_end_with_their_results_and_leave_no_credentials(farm):
@@ -79,6 +139,35 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     farm.fails("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded"), (other, "succeeded")]
+
+
+def test_a_refused_removal_is_tried_again(proxied):
+    github, proxy = proxied
+    proxy.unnamed = {"JobStarted", "JobCompleted"}
+    engine = github.engine("--on-stop", "finish").says("ready")
+    stuck = github.queue("hold")
+    until(lambda: github.states() == ["running"])
+    engine.process.terminate()
+    until(lambda: proxy.refused_removals)
+    github.cancel(stuck)
+    assert engine.process.wait(60) == 0
+    github.settles()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_start_named", [False, True])
+def test_a_stuck_runner_starves_no_later_job_and_gives_up_its_worker(farm, proxied, is_start_named):
+    """actions/actions-runner-controller#4307, actions/runner#4617."""
+    github, proxy = proxied
+    proxy.unnamed = {"JobCompleted"} if is_start_named else {"JobStarted", "JobCompleted"}
+    engine = github.engine("--idle-timeout", "1s").says("ready")
+    stuck = github.queue("hold")
+    until(lambda: proxy.refused_removals or f"{stuck} of org.repo runs on" in engine.log.read_text())
+    github.cancel(stuck)
+    github.queue("ok")
+    until(lambda: github.states() == ["completed", "completed"])
+    until(lambda: not farm.live(), seconds=120)
+    github.settles()
 
 
 @pytest.mark.slow

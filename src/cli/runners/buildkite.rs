@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::http::{Http, ServerError, Token};
-use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::source::{
+    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+};
 use super::store::Store;
 use crate::args::BuildkiteArgs;
 use crate::failure::Failure;
@@ -135,6 +137,13 @@ impl Buildkite {
         let answer: Value = self.send(self.of_stack(Method::PUT, "scheduled-jobs/batch-reserve").json(&asked)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
+
+    /// Returns a job's state, or an empty string if Buildkite does not report one.
+    async fn state_of(&self, job: &Job) -> Result<String, ServerError> {
+        let request = self.of_stack(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+        let response: Value = self.send(request).await?;
+        Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
+    }
 }
 
 impl Source for Buildkite {
@@ -193,16 +202,24 @@ impl Source for Buildkite {
         Ok(Dismissal::Busy)
     }
 
+    async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
+        Ok(match self.state_of(&runner.wanted).await?.as_str() {
+            "scheduled" => JobStatus::Requeued,
+            "running" | "canceling" | "timing_out" => JobStatus::Running,
+            "finished" | "canceled" | "timed_out" | "expired" | "skipped" | "broken" => JobStatus::Ended,
+            _ => JobStatus::Unknown,
+        })
+    }
+
     /// The agent's status is the job's, if it has got that far.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         let job = runner.wanted.clone();
         let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
-        let request = self.of_stack(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
-        let answer: Value = match self.send(request).await {
+        let state = match self.state_of(&job).await {
             Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
-            answer => answer?,
+            state => state?,
         };
-        match (answer["states"][&job.id].as_str().unwrap_or_default(), status) {
+        match (state.as_str(), status) {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
             (_, Some(0)) => ended(JobResult::Succeeded),
             ("scheduled" | "reserved", _) => Ok(None),

@@ -3,6 +3,8 @@
 //! Invariants
 //! * While the server does not answer, no runner is started and none is found surplus.
 //! * A runner that has a job is never stopped for the engine's sake.
+//! * Only jobs that the server has named, and that are not over, reduce its count of waiting jobs. A stuck runner therefore
+//!   cannot keep a later job from getting a runner.
 //! * What fails for one group, such as a repository whose job key is blocked, pauses only that group.
 //!
 //! Never here: the life of one runner, see `runner.rs`.
@@ -161,7 +163,8 @@ impl<S: Source> Engine<S> {
             runners.iter().for_each(|runner| runner.dismiss());
         }
         let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
-        let running = registrations.iter().filter(|one| one.job.as_ref().is_some_and(|job| job.result.is_none()));
+        // Without a server the count is one of runners, with or without a job.
+        let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
         let unknown = demand.counted.saturating_sub(running.count());
         self.metrics.waiting(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
@@ -172,7 +175,7 @@ impl<S: Source> Engine<S> {
         let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
         // Of a source without a server nothing is known to wait.
-        let is_known = unknown > 0 && !self.source.program().server.is_empty();
+        let is_known = unknown > 0 && self.has_server();
         let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
         for (place, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
             let is_surplus = surplus.contains(&place);
@@ -226,6 +229,11 @@ impl<S: Source> Engine<S> {
         self.forget(&job);
         runner.tell(job);
         self.changed.notify_one();
+    }
+
+    /// Returns `true` if the source has a server that reports jobs. Otherwise nothing is known about a runner's job.
+    pub(super) fn has_server(&self) -> bool {
+        !self.source.program().server.is_empty()
     }
 
     /// Whether the server's last word on its jobs is recent.

@@ -18,7 +18,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use super::http::{ServerError, found};
-use super::source::{Asked, Demand, Dismissal, Job, JobResult, Launch, Program, Registration, Source, variables};
+use super::source::{
+    Asked, Demand, Dismissal, Job, JobResult, JobStatus, Launch, Program, Registration, Source, variables,
+};
 use super::store::Store;
 use crate::args::GithubArgs;
 use crate::failure::Failure;
@@ -283,6 +285,12 @@ impl Source for Github {
             Err(error) if error.kind.contains("JobStillRunningException") => Ok(Dismissal::Busy),
             removed => removed.map(|_| Dismissal::Removed),
         }
+    }
+
+    /// GitHub deletes an ephemeral runner when its job ends. That shows even if the message about the job was lost.
+    async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
+        let is_registered = self.first(AGENTS, &[("agentName", &runner.name)]).await?.is_some();
+        Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
     /// A poll will tell. A runner that exits with 0 has had a job.

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::engine::{Engine, pause};
 use super::http::ServerError;
 use super::plan::State;
-use super::source::{Dismissal, Job, JobResult, Registration, Source};
+use super::source::{Dismissal, Job, JobResult, JobStatus, Registration, Source};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
 use crate::{cells, project, run};
@@ -53,6 +53,10 @@ const BLAMED: u32 = 3;
 const LOOK: Duration = Duration::from_secs(10);
 /// Between two tries at something that a runner waits for.
 const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before a refused removal is tried again, and before a new job is first checked against the server.
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
+/// The longest interval between two questions to the server about a busy runner.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Bytes of a runner's output that are kept for a message.
 const TAIL: usize = 600;
 
@@ -78,6 +82,24 @@ impl Stopwatch {
     }
 }
 
+/// Schedules a repeated question to the server: soon after the first time, and then at the regular interval.
+#[derive(Debug, Default)]
+struct Recheck {
+    next: Option<Instant>,
+}
+
+impl Recheck {
+    /// Returns `true` if it is time to ask again. The first call only starts the timer.
+    fn is_due(&mut self) -> bool {
+        let now = Instant::now();
+        let is_due = now >= *self.next.get_or_insert(now + RECHECK_DELAY);
+        if is_due {
+            self.next = Some(now + RECHECK_INTERVAL);
+        }
+        is_due
+    }
+}
+
 /// A runner, as its own future and the control loop share it.
 #[derive(Debug, Default)]
 pub(super) struct Runner {
@@ -86,6 +108,10 @@ pub(super) struct Runner {
     adopted: Option<Lease>,
     stage: Cell<Stage>,
     is_dismissed: Cell<bool>,
+    /// The source refused to dismiss the runner because it may be busy.
+    is_removal_refused: Cell<bool>,
+    /// The server says that the runner's job is over, but has not reported a result.
+    has_job_ended: Cell<bool>,
     /// Its agent does not answer the cluster.
     is_silent: Cell<bool>,
     /// The end of its output.
@@ -117,8 +143,12 @@ impl Runner {
         Self { registration: RefCell::new(Registration { wanted, ..Registration::default() }), ..Self::default() }
     }
 
-    pub(super) fn adopted(registration: Registration, lease: Lease) -> Self {
+    pub(super) fn adopted(mut registration: Registration, lease: Lease) -> Self {
+        // Earlier releases recorded a refused removal as an empty job.
+        let is_removal_refused = registration.job.take_if(|job| *job == Job::default()).is_some();
         Self {
+            is_dismissed: Cell::new(is_removal_refused),
+            is_removal_refused: Cell::new(is_removal_refused),
             registration: RefCell::new(registration),
             adopted: Some(lease),
             stage: Cell::new(Stage::Started),
@@ -130,13 +160,24 @@ impl Runner {
         self.stage.get()
     }
 
-    /// Whether it has a job that is not over.
+    /// Returns `true` if the runner is running a job, or may be.
     pub(super) fn is_working(&self) -> bool {
-        self.stage() == Stage::Started && self.job().is_some_and(|job| job.result.is_none())
+        self.stage() == Stage::Started && (self.has_running_job() || self.may_have_job())
+    }
+
+    /// Returns `true` if the runner has a known job that is not over.
+    pub(super) fn has_running_job(&self) -> bool {
+        !self.has_job_ended.get() && self.registration.borrow().job.as_ref().is_some_and(|job| job.result.is_none())
+    }
+
+    /// Returns `true` if the source considers the runner busy without having named a job.
+    pub(super) fn may_have_job(&self) -> bool {
+        self.is_removal_refused.get() && self.registration.borrow().job.is_none()
     }
 
     pub(super) fn state_without_job(&self) -> State<'static> {
         match self.stage() {
+            Stage::Started if self.may_have_job() => State::Busy(""),
             _ if self.is_dismissed.get() || self.is_silent.get() => State::Leaving,
             Stage::Leasing => State::Leasing,
             // One that has just ended may have had the job that is still listed.
@@ -304,7 +345,8 @@ impl<S: Source> Engine<S> {
         let [looked, silent, over] = <[Stopwatch; 3]>::default();
         // It keeps the name under which it has waited, unless it may stay for any other job.
         let expected = Some(runner.known().wanted).filter(|_| self.settings.min_idle == 0);
-        let has_server = !self.source.program().server.is_empty();
+        let mut removal_retry = Recheck::default();
+        let mut job_check = Recheck::default();
         loop {
             let known = runner.known();
             if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
@@ -328,20 +370,27 @@ impl<S: Source> Engine<S> {
                     None => {}
                 }
             }
-            if runner.is_dismissed.get() && known.job.is_none() && !is_signalled {
+            let should_dismiss = runner.is_dismissed.get() && known.job.is_none() && !is_signalled;
+            if should_dismiss && (!runner.may_have_job() || removal_retry.is_due()) {
                 match self.source.dismiss(&known).await {
                     Ok(Dismissal::Removed) => return End::Dismissed,
                     Ok(Dismissal::Signal(signal)) => {
                         is_signalled =
                             matches!(timeout(5 * AGAIN, execution.signal(signal.as_raw())).await, Ok(Ok(())));
                     }
-                    Ok(Dismissal::Busy) if runner.job().is_none() => self.note_job(runner, Job::default()),
-                    Ok(Dismissal::Busy) => {}
+                    Ok(Dismissal::Busy) => self.note_refused_removal(runner),
                     Err(error) => self.complain(&error),
                 }
             }
-            let is_over = known.job.as_ref().is_some_and(|job| job.result.is_some());
-            let is_known_idle = known.job.is_none() && has_server && self.is_answered();
+            if known.job.as_ref().is_some_and(|job| job.result.is_none())
+                && job_check.is_due()
+                && let Some(end) = self.check_job(runner).await
+            {
+                return end;
+            }
+            let is_over = known.job.is_some() && !runner.has_running_job();
+            let is_known_idle =
+                known.job.is_none() && !runner.may_have_job() && self.has_server() && self.is_answered();
             let patience = if is_known_idle { EXIT } else { TTL };
             if silent.lasted(runner.is_silent.get()).is_some_and(|time| is_over || time > patience) {
                 return End::Lost("its host does not answer".to_owned());
@@ -351,6 +400,21 @@ impl<S: Source> Engine<S> {
             }
             let _ = timeout(AGAIN, runner.news.notified()).await;
         }
+    }
+
+    fn note_refused_removal(&self, runner: &Runner) {
+        if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_server() {
+            let name = runner.known().name;
+            tracing::info!("the server reports {name} as busy without naming a job; its removal will be tried again");
+        }
+    }
+
+    /// Checks a runner's job against the server. Returns the runner's end if it has to be given up at once.
+    async fn check_job(&self, runner: &Runner) -> Option<End> {
+        let status = self.source.job_status(&runner.known()).await.inspect_err(|error| self.complain(error)).ok()?;
+        runner.has_job_ended.set(status == JobStatus::Ended);
+        (status == JobStatus::Requeued)
+            .then(|| End::NotStarted(format!("it did not take its job in time, and said: {}", runner.last_words())))
     }
 
     /// Tells the cluster whose lease it is. False: that is to be tried again.

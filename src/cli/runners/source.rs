@@ -31,6 +31,11 @@ pub(super) trait Source {
     /// Has a runner that seems idle take no job from now on.
     async fn dismiss(&self, runner: &Registration) -> Result<Dismissal, ServerError>;
 
+    /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
+    async fn job_status(&self, _runner: &Registration) -> Result<JobStatus, ServerError> {
+        Ok(JobStatus::Unknown)
+    }
+
     /// The job of a runner that has ended with this status, or that was lost. None: it had none. One without a result may get that
     /// later, here or by a poll.
     async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
@@ -169,6 +174,18 @@ pub(super) enum Dismissal {
     Signal(rustix::process::Signal),
     /// It has a job, or may have.
     Busy,
+}
+
+/// What the server currently says about a runner's job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobStatus {
+    /// The server does not say, or the runner still has time to take the job.
+    Unknown,
+    Running,
+    /// The job is over, so the runner should exit by itself.
+    Ended,
+    /// The runner never took the job, which is back in the server's queue.
+    Requeued,
 }
 
 /// Variables of a launch.
