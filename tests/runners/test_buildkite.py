@@ -101,9 +101,9 @@ def buildkite(farm):
         server.shutdown()
 
 
-def engine(farm, buildkite, *more):
+def engine(farm, buildkite, *more, agent=AGENT):
     words = ["--queue", "linux", "--url", buildkite.url, "--buildkite-token-file", farm.file("token", TOKEN + "\n")]
-    return farm.runners("buildkite", *words, "--software", AGENT, *more)
+    return farm.runners("buildkite", *words, "--software", agent, *more)
 
 
 def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
@@ -158,6 +158,66 @@ def test_a_job_whose_pipeline_is_blocked_is_told_why(farm, buildkite):
     engine(farm, buildkite, "--job-label", "job-key=dirty")
     until(lambda: job["state"] == "finished")
     assert (job["exit_status"], job["agents"], "dirty" in job["detail"]) == (-1, [], True)
+
+
+def script(farm, text):
+    """Returns an agent that consists of these lines of shell."""
+    agent = farm.file("buildkite-agent", f"#!/bin/sh\n{text}\n")
+    agent.chmod(0o755)
+    return agent
+
+
+@pytest.mark.parametrize("status", [1, pytest.param(0, marks=pytest.mark.slow)])
+def test_an_agent_that_cannot_start_fails_its_job_and_no_worker(farm, buildkite, status):
+    """buildkite/agent-stack-k8s#856."""
+    farm.run("pool", "update", "default", "--set", "faults.worker_jobs=1")
+    job = buildkite.add("build")
+    agent = script(farm, f'echo "unknown flag, token $BUILDKITE_AGENT_TOKEN"; sleep 0.3; exit {status}')
+    started = engine(farm, buildkite, agent=agent)
+    until(lambda: job["state"] == "finished")
+    assert job["exit_status"] == -1
+    assert job["detail"].endswith(f"it ended with status {status}, and said: unknown flag, token ..")
+    farm.settles()
+    assert started.log.read_text().count("did not start on") == 3
+
+
+@pytest.mark.slow
+def test_one_bad_worker_fails_no_job_while_agents_work_elsewhere(farm, buildkite):
+    farm.run("worker", "cordon", "w-1")
+    first = buildkite.add("first")
+    agent = script(
+        farm, f'[ "${{REMUDA_WORKER##*/}}" = w-2 ] || exit 1\nexec python3 - <<"END"\n{AGENT.read_text()}END'
+    )
+    started = engine(farm, buildkite, agent=agent)
+    until(lambda: first["agents"] and not farm.live())
+    farm.run("worker", "cordon", "w-2")
+    farm.run("worker", "uncordon", "w-1")
+    second = buildkite.add("second")
+    until(lambda: started.log.read_text().count("did not start on default/w-1") >= 4)
+    farm.run("worker", "cordon", "w-1")
+    farm.run("worker", "uncordon", "w-2")
+    until(lambda: second["agents"])
+    assert "detail" not in second
+
+
+def test_check_rejects_an_agent_that_is_too_old(farm, buildkite):
+    agent = script(farm, "echo buildkite-agent version 3.99.0+1.abc")
+    words = ["runners", "check", "buildkite", "--queue", "linux", "--url", buildkite.url, "--software", agent]
+    status, said = farm.fails(*words, BUILDKITE_AGENT_TOKEN=TOKEN)
+    assert (status, "upgrade to 3.103.0 or later" in said) == (10, True), said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["scheduled", "canceled"])
+def test_an_agent_that_hangs_gives_up_its_worker(farm, buildkite, state):
+    """Its job is listed again when the reservation expires, or is cancelled."""
+    job = buildkite.add("build")
+    engine(farm, buildkite, agent=script(farm, "exec sleep 600")).says("build of shop runs on")
+    script(farm, f'exec python3 - <<"END"\n{AGENT.read_text()}END')
+    job["state"] = state
+    until(lambda: job["state"] in {"finished", "canceled"} and not farm.live(), seconds=120)
+    farm.settles()
+    assert len(job["agents"]) == (state == "scheduled")
 
 
 def test_a_server_with_a_ca_of_its_own(farm):

@@ -3,10 +3,13 @@
 //! The job is known before its lease, so each pipeline has its caches. A job is reserved only once its worker is there: until then
 //! other agents of the queue may take it, and a cancelled one costs nothing.
 //!
+//! If an agent does not start, its job is tried again under the same reservation. After a few attempts the job is failed with the
+//! agent's output, so that the build page shows the cause.
+//!
 //! The agent needs the cluster's token, so that reaches the workers.
 
-use std::cell::Cell;
-use std::collections::HashMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use reqwest::{Method, RequestBuilder};
@@ -28,8 +31,12 @@ use crate::names;
 const POLL: Duration = Duration::from_secs(2);
 /// Pages of jobs that are read.
 const PAGES_MAX: usize = 20;
-/// Seconds for the agent to acquire its job. A job whose agent did not start is listed again after them.
-const RESERVED: u32 = 60;
+/// How long an agent has to acquire its job. Buildkite lists the job again afterwards.
+const RESERVED: Duration = Duration::from_secs(60);
+/// How long a job's failed starts are remembered once it is neither reserved nor listed.
+const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
+/// The number of failed starts after which a job is failed.
+const MAX_FAILED_STARTS: u32 = 3;
 /// Statuses of an agent that did not get its job: it is taken, cancelled or over; it waits for others.
 const NOT_ACQUIRED: [u8; 2] = [27, 28];
 
@@ -48,6 +55,17 @@ pub(super) struct Buildkite {
     stack: String,
     is_registered: Cell<bool>,
     next_poll: Cell<Instant>,
+    /// The jobs that this stack has recently reserved, by id.
+    attempts: RefCell<HashMap<String, Attempts>>,
+}
+
+/// The attempts to start an agent for one job.
+struct Attempts {
+    job: Job,
+    failed_starts: u32,
+    reserved_until: Instant,
+    /// The last agent did not start, and no other has been launched yet.
+    needs_retry: bool,
 }
 
 #[derive(Deserialize)]
@@ -79,6 +97,7 @@ impl Buildkite {
             stack,
             is_registered: Cell::new(false),
             next_poll: Cell::new(Instant::now()),
+            attempts: RefCell::default(),
         })
     }
 
@@ -132,8 +151,54 @@ impl Buildkite {
             .label("branch", text("/build/branch"))
     }
 
+    /// Reserves a job, or confirms that this stack's reservation still holds. Returns `false` if the job is no longer available.
     async fn reserve(&self, job: &Job) -> Result<bool, ServerError> {
-        let asked = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVED });
+        let now = Instant::now();
+        let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
+        let reserved_until = match held_until {
+            Some(until) if now < until && self.state_of(job).await? == "reserved" => until,
+            _ if self.request_reservation(job).await? => now + RESERVED,
+            _ => {
+                self.attempts.borrow_mut().remove(&job.id);
+                return Ok(false);
+            }
+        };
+        let mut all = self.attempts.borrow_mut();
+        let failed_starts = all.get(&job.id).map_or(0, |attempts| attempts.failed_starts);
+        all.insert(job.id.clone(), Attempts { job: job.clone(), failed_starts, reserved_until, needs_retry: false });
+        Ok(true)
+    }
+
+    /// Adds the jobs that need another agent to the listed ones. Buildkite does not list a job while it is reserved.
+    fn with_retries(&self, listed: Vec<Job>) -> Vec<Job> {
+        let now = Instant::now();
+        let listed_ids: HashSet<&str> = listed.iter().map(|job| job.id.as_str()).collect();
+        let mut all = self.attempts.borrow_mut();
+        all.retain(|id, attempts| {
+            listed_ids.contains(id.as_str()) || now < attempts.reserved_until + ATTEMPTS_RETENTION
+        });
+        let retries = all.values().filter(|attempts| {
+            attempts.needs_retry && now < attempts.reserved_until && !listed_ids.contains(attempts.job.id.as_str())
+        });
+        let mut waiting: Vec<Job> = retries.map(|attempts| attempts.job.clone()).collect();
+        waiting.extend(listed);
+        waiting
+    }
+
+    /// Fails a job that no agent has acquired. Buildkite shows `detail` on the build page.
+    async fn fail(&self, job: &Job, detail: &str) -> Result<(), ServerError> {
+        if !self.reserve(job).await? {
+            return Ok(());
+        }
+        // The detail may quote an agent, which knows the token.
+        let detail = detail.replace(&self.token.read()?, "..");
+        let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
+        let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
+        self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
+    }
+
+    async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
+        let asked = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVED.as_secs() });
         let answer: Value = self.send(self.of_stack(Method::PUT, "scheduled-jobs/batch-reserve").json(&asked)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
@@ -158,6 +223,8 @@ impl Source for Buildkite {
             installed: in_folder.map(str::to_owned).into(),
             server: self.url.clone(),
             needs: &["git", "bash"],
+            // The first with `--reflect-exit-status`.
+            min_version: [3, 103, 0],
         }
     }
 
@@ -179,7 +246,8 @@ impl Source for Buildkite {
         let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
         listed.retain(|job| self.fits(job));
         listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
-        Ok(Demand { waiting: listed.iter().map(|job| self.job(job)).collect(), ..Demand::default() })
+        let waiting = self.with_retries(listed.iter().map(|job| self.job(job)).collect());
+        Ok(Demand { waiting, ..Demand::default() })
     }
 
     async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
@@ -221,8 +289,8 @@ impl Source for Buildkite {
         };
         match (state.as_str(), status) {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
-            (_, Some(0)) => ended(JobResult::Succeeded),
             ("scheduled" | "reserved", _) => Ok(None),
+            (_, Some(0)) => ended(JobResult::Succeeded),
             (state, Some(status)) if NOT_ACQUIRED.contains(&status) && state != "finished" => {
                 ended(JobResult::Cancelled)
             }
@@ -231,12 +299,25 @@ impl Source for Buildkite {
     }
 
     async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
-        if !self.reserve(job).await? {
-            return Ok(());
-        }
-        let detail = format!("Remuda gives this pipeline no worker: {}", &why[..why.floor_char_boundary(2_000)]);
-        let request = self.of_stack(Method::POST, &format!("jobs/{}/finish", job.id));
-        self.send::<IgnoredAny>(request.json(&json!({ "exit_status": -1, "detail": detail }))).await.map(drop)
+        self.fail(job, &format!("Remuda gives this pipeline no worker: {why}")).await
+    }
+
+    async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
+        let failed_starts = {
+            let mut all = self.attempts.borrow_mut();
+            // A job from before a restart is listed again when its reservation expires.
+            let Some(attempts) = all.get_mut(&job.id) else { return Ok(()) };
+            attempts.failed_starts += 1;
+            if attempts.failed_starts < MAX_FAILED_STARTS || others_work {
+                attempts.needs_retry = true;
+                return Ok(());
+            }
+            attempts.failed_starts
+        };
+        tracing::warn!("failing Buildkite job {}: its agent did not start in {failed_starts} attempts", job.id);
+        let detail =
+            format!("Remuda could not start buildkite-agent in {failed_starts} attempts. The last time, {why}");
+        self.fail(job, &detail).await
     }
 
     async fn close(&self, _: &Store) -> Result<(), ServerError> {

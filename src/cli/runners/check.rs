@@ -126,9 +126,44 @@ async fn look(client: &Client, lease: &Lease, settings: &Settings, program: &Pro
         return Ok(vec![Finding::new("runner", Err(format!("{said}{failure}")))]);
     }
     let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
+        ["runner", "ok", seen] => Some(Finding::new("runner", check_version(seen, program.min_version))),
         [name, "ok", seen] => Some(Finding::new(name, Ok(seen.to_owned()))),
         [name, _, seen] => Some(Finding::new(name, Err(seen.to_owned()))),
         _ => None,
     };
     Ok(said.lines().filter_map(finding).collect())
+}
+
+/// Passes the output of `--version` through, or fails if it names a version older than `minimum`.
+fn check_version(output: &str, minimum: [u32; 3]) -> Result<String, String> {
+    let parse = |word: &str| {
+        let numbers: Option<Vec<u32>> = word.split('.').take(3).map(|number| number.parse().ok()).collect();
+        <[u32; 3]>::try_from(numbers?).ok()
+    };
+    let version = output.split(|c: char| !c.is_ascii_digit() && c != '.').find_map(parse);
+    let [major, minor, patch] = minimum;
+    match version {
+        Some(version) if version < minimum => {
+            Err(format!("{} is too old: upgrade to {major}.{minor}.{patch} or later", output.trim()))
+        }
+        _ => Ok(output.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_version_that_is_known_to_be_too_old_fails() {
+        for (output, minimum, passes) in [
+            ("buildkite-agent version 3.99.0+9876.abc", [3, 103, 0], false),
+            ("buildkite-agent version 3.103.0, build 10001", [3, 103, 0], true),
+            ("act_runner version v0.2.11", [0, 2, 12], false),
+            ("gitea-runner version v1.0.0", [0, 2, 12], true),
+            ("act_runner version dev", [0, 2, 12], true),
+        ] {
+            assert_eq!(check_version(output, minimum).is_ok(), passes, "{output}");
+        }
+    }
 }

@@ -44,6 +44,8 @@ const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 /// A runner that has not taken a waiting job by then is replaced. Of two that ask Gitea 1.25 for one job at once, the loser may be
 /// offered no other until a further one is queued; and GitHub's runners are known to miss jobs.
 const SLOW: Duration = Duration::from_secs(30);
+/// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
+const RECENT_SUCCESS: Duration = Duration::from_secs(60);
 /// At the end, for idle runners to leave, and again for the server to be told.
 const GOODBYE: Duration = Duration::from_secs(10);
 
@@ -58,8 +60,8 @@ pub(super) struct Engine<S> {
     demand: RefCell<Option<Demand>>,
     /// By group: failures in a row, and until when no runner is started.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
-    /// Runners in a row that did not start.
-    pub(super) failed_starts: Cell<u32>,
+    /// When a runner was last known to run a job.
+    last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
     /// Has the next plan made at once.
     pub(super) changed: Notify,
@@ -78,8 +80,8 @@ impl<S: Source> Engine<S> {
         if let Some(address) = settings.args.admin {
             metrics.serve(address).await?;
         }
-        let (runners, demand, paused, failed_starts, stopping, changed) = Default::default();
-        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, failed_starts, stopping, changed })
+        let (runners, demand, paused, last_success, stopping, changed) = Default::default();
+        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, last_success, stopping, changed })
     }
 
     /// Until it is stopped, or the server refuses it at the start.
@@ -212,10 +214,19 @@ impl<S: Source> Engine<S> {
         *until - now
     }
 
-    /// A runner of the group has worked.
+    /// Records that a runner of the group has really taken a job. Merely starting a process does not count.
     pub(super) fn succeeded(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
-        self.failed_starts.set(0);
+        self.note_working_runner();
+    }
+
+    pub(super) fn note_working_runner(&self) {
+        self.last_success.set(Some(Instant::now()));
+    }
+
+    /// Returns `true` if any runner has recently been seen running a job.
+    pub(super) fn has_working_runners(&self) -> bool {
+        self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS)
     }
 
     /// A job that the last poll may still list waits no more.
@@ -294,7 +305,11 @@ impl<S: Source> Engine<S> {
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
         let runners: HashMap<_, _> = self.runners.borrow().iter().map(by_name).collect();
         for (name, job) in taken.into_iter().filter(|(name, _)| !name.is_empty()) {
-            runners.get(&name).into_iter().for_each(|runner| self.note_job(runner, job.clone()));
+            let Some(runner) = runners.get(&name) else { continue };
+            if runner.registration.borrow().job.is_none() {
+                self.succeeded(&runner.registration.borrow().wanted.group);
+            }
+            self.note_job(runner, job);
         }
         self.changed.notify_one();
     }

@@ -248,6 +248,8 @@ impl Source for Gitea {
             installed: in_folder.map(str::to_owned).into(),
             server: self.url.to_string(),
             needs: &["git", "node"],
+            // The first with `--once`.
+            min_version: [0, 2, 12],
         }
     }
 

@@ -234,6 +234,7 @@ impl Source for Github {
             installed,
             server: self.service.url.to_string(),
             needs: &["git"],
+            ..Program::default()
         }
     }
 

@@ -9,7 +9,8 @@
 //!
 //! Invariants
 //! * Its file is written before it is registered, and removed after it is unregistered.
-//! * A red job is no fault of its worker: only a runner that does not start is returned with FAILURE.
+//! * No worker is returned with FAILURE. A red job is no fault of its worker, and software that cannot start fails on every
+//!   worker, so counting that would empty the pool.
 //!
 //! Never here: how many runners there are, see `engine.rs`.
 
@@ -38,7 +39,7 @@ use crate::{cells, project, run};
 const TTL: Duration = Duration::from_secs(5 * 60);
 /// How long an acquire waits: the longest there is, since the next one begins at the end of the queue.
 const WAIT: Duration = Duration::from_secs(24 * 3_600);
-/// A runner that fails sooner, and had no job, did not start.
+/// Where no server reports jobs, a runner that fails sooner than this did not start.
 const EARLY: Duration = Duration::from_secs(10);
 /// For the server to tell the result of a job whose runner has ended well.
 const RESULT: Duration = Duration::from_secs(30);
@@ -46,9 +47,6 @@ const RESULT: Duration = Duration::from_secs(30);
 const EXIT: Duration = Duration::from_secs(60);
 /// A worker on which a runner did not start is kept for so long, so that the next try gets another one.
 const KEPT: Duration = Duration::from_secs(3);
-/// Runners in a row that do not start, and count against their workers. With more the software is at fault, and the pool must not
-/// lose one worker after the other over it.
-const BLAMED: u32 = 3;
 /// Between two looks at a lease, and for the first answer of its agent.
 const LOOK: Duration = Duration::from_secs(10);
 /// Between two tries at something that a runner waits for.
@@ -351,7 +349,6 @@ impl<S: Source> Engine<S> {
             let known = runner.known();
             if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
-                    self.succeeded(&known.wanted.group);
                     tracing::info!("{} runs on {}", title(job), cells::short(lease.worker().as_str()));
                 }
                 if let Err(failure) = self.store.save(lease.key(), &known) {
@@ -413,6 +410,9 @@ impl<S: Source> Engine<S> {
     async fn check_job(&self, runner: &Runner) -> Option<End> {
         let status = self.source.job_status(&runner.known()).await.inspect_err(|error| self.complain(error)).ok()?;
         runner.has_job_ended.set(status == JobStatus::Ended);
+        if status == JobStatus::Running {
+            self.note_working_runner();
+        }
         (status == JobStatus::Requeued)
             .then(|| End::NotStarted(format!("it did not take its job in time, and said: {}", runner.last_words())))
     }
@@ -437,31 +437,37 @@ impl<S: Source> Engine<S> {
     async fn finish(&self, runner: &Runner, lease: &Lease, end: End) {
         let has_run = runner.stage.replace(Stage::Ending) == Stage::Started && !matches!(end, End::Dismissed);
         let status = if let End::Exited(status, _) = &end { Some(*status) } else { None };
+        let had_assigned_job = runner.job().is_some();
         if has_run {
             self.learn_outcome(runner, status).await;
         }
         let (mut known, is_dismissed) = (runner.known(), runner.is_dismissed.get());
+        // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
+        let is_failed_start = |status, took| had_assigned_job || (status != 0 && (took < EARLY || self.has_server()));
         let end = match end {
-            End::Exited(status @ 1.., took) if known.job.is_none() && took < EARLY && !is_dismissed => {
+            End::Exited(status, took) if known.job.is_none() && !is_dismissed && is_failed_start(status, took) => {
                 End::NotStarted(format!("it ended with status {status}, and said: {}", runner.last_words()))
             }
             // By our signal.
             End::Exited(129.., _) if known.job.is_none() && is_dismissed => End::Dismissed,
             end => end,
         };
-        // The status of a known job says nothing of the worker, which the pool's `faults.exit_codes` would take it for.
-        let status = status.filter(|_| known.job.is_none() && !matches!(end, End::Dismissed));
+        // The pool's `faults.exit_codes` takes a status for a verdict on the worker. Only the user's own command can mean that.
+        let status = status.filter(|_| !self.has_server() && !matches!(end, End::Dismissed));
         self.report(runner, lease, &end);
+        let has_left_job_waiting = has_run && known.job.is_none();
         if !matches!(end, End::Exited(..) | End::Dismissed) {
             known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
         }
-        let (mut outcome, mut keep) = (JobOutcome::Success, Duration::ZERO);
+        let mut keep = Duration::ZERO;
         match end {
-            End::NotStarted(_) => {
+            End::NotStarted(why) => {
                 runner.is_dismissed.set(true);
                 keep = KEPT;
-                if self.failed_starts.replace(self.failed_starts.get().saturating_add(1)) < BLAMED {
-                    outcome = JobOutcome::Failure;
+                if has_left_job_waiting
+                    && let Err(error) = self.source.start_failed(&known.wanted, &why, self.has_working_runners()).await
+                {
+                    self.complain(&error);
                 }
             }
             // One that exits at once, again and again, must not keep the pool busy.
@@ -470,7 +476,7 @@ impl<S: Source> Engine<S> {
         }
         tokio::join!(self.describe(lease, &known, None), sleep(keep));
         while let Err(WorkerReturnError::Unfinished { .. }) =
-            self.client.begin_return_of(lease.key(), outcome, status).await
+            self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await
         {
             sleep(AGAIN).await;
         }
@@ -506,7 +512,9 @@ impl<S: Source> Engine<S> {
                 tracing::info!("{} on {worker}: {result}", title(&job));
             }
             (End::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
-                self.succeeded(&wanted.group);
+                if !self.has_server() {
+                    self.succeeded(&wanted.group);
+                }
                 tracing::info!("{name} on {worker} has ended with status {status}, and said: {}", runner.last_words());
             }
             (End::Exited(..) | End::Dismissed, _) => tracing::info!("{name} on {worker} has left"),

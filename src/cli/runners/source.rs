@@ -50,6 +50,12 @@ pub(super) trait Source {
         Ok(())
     }
 
+    /// Handles a runner that was launched but never took its job. A source that can fail a job does so after a few attempts,
+    /// unless other runners are working: then the worker is at fault, and the job should wait for another one.
+    async fn start_failed(&self, _job: &Job, _why: &str, _others_work: bool) -> Result<(), ServerError> {
+        Ok(())
+    }
+
     /// The engine ends.
     async fn close(&self, _store: &Store) -> Result<(), ServerError> {
         Ok(())
@@ -67,6 +73,8 @@ pub(super) struct Program {
     pub(super) server: String,
     /// Programs on the worker without which most jobs fail.
     pub(super) needs: &'static [&'static str],
+    /// The oldest version that has the flags that the engine passes.
+    pub(super) min_version: [u32; 3],
 }
 
 /// A job of the CI system.
