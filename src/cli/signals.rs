@@ -5,16 +5,19 @@
 //! * A hang-up is never the second signal: kernel and shell may both send one, and service managers add it to SIGTERM.
 //! * Nor is a SIGTERM soon after another: `timeout` sends one to the process and one to its group.
 //! * Where Ctrl-C has ended a command, it dies of SIGINT. By that shells know that the loop or script around it is to end, too.
+//!   The same holds if the command fails after Ctrl-C, or finishes without having looked at it.
 //!
 //! Never here: what a command does about them.
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, INTERRUPTED};
+use crate::run::OURS;
 
 /// For what an interrupted command still has to send: one call to a cluster that answers.
 pub(crate) const GOODBYE: Duration = Duration::from_millis(300);
@@ -26,17 +29,37 @@ const ONE: Duration = Duration::from_secs(1);
 /// SIGINT.
 pub(crate) const INTERRUPT: i32 = SignalKind::interrupt().as_raw_value();
 
-/// This process has received SIGINT.
-static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+/// Set by the signal handler when this process receives SIGINT.
+static INTERRUPT_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+/// Set when the command has been told of a SIGINT, and so has had the chance to act on it.
+static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
+/// Whether the process was in the foreground when it began to listen. If Ctrl-C kills a wrapper such as `make` first, the shell
+/// takes the terminal back before this process ends.
+static STARTED_IN_FRONT: OnceLock<bool> = OnceLock::new();
 
 /// Ends this process by SIGINT where Ctrl-C has ended the command; else gives the status back. Elsewhere than at a terminal programs
 /// rely on the status: they see the two apart.
 pub(crate) fn end_as_expected(code: ExitCode) -> ExitCode {
-    if IS_INTERRUPTED.load(Ordering::Relaxed) && code == ExitCode::from(128 + 2) && is_in_front() {
+    let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
+        // Any other status is that of a job that has caught the signal, or of a daemon that has shut down in good order.
+        [INTERRUPTED, OURS].map(ExitCode::from).contains(&code)
+    } else {
+        INTERRUPT_RECEIVED.load(Ordering::Relaxed)
+    };
+    if is_interrupted && (STARTED_IN_FRONT.get() == Some(&true) || is_in_front()) {
         // It returns only where that fails.
         let _ = signal_hook::low_level::emulate_default_handler(INTERRUPT);
     }
     code
+}
+
+/// Sends SIGINT to this process's group, as the terminal would have done for Ctrl-C if it had not been in raw mode.
+pub(crate) fn interrupt_foreground_group() {
+    if is_in_front() {
+        // The handler may run on another thread, and later than `end_as_expected`.
+        INTERRUPT_RECEIVED.store(true, Ordering::Relaxed);
+        let _ = rustix::process::kill_current_process_group(rustix::process::Signal::INT);
+    }
 }
 
 /// Whether what is typed at a terminal, such as Ctrl-C, reaches this process and those that it has started.
@@ -58,10 +81,14 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
-        let listen = |kind| signal(kind).map_err(|e| Failure::other(format!("cannot listen for signals: {e}")));
+        let cannot_listen = |error: std::io::Error| Failure::other(format!("cannot listen for signals: {error}"));
+        let listen = |kind| signal(kind).map_err(cannot_listen);
+        STARTED_IN_FRONT.get_or_init(is_in_front);
+        let interrupt = listen(SignalKind::interrupt())?;
+        signal_hook::flag::register(INTERRUPT, Arc::clone(&INTERRUPT_RECEIVED)).map_err(cannot_listen)?;
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
+            interrupt,
             terminate: listen(SignalKind::terminate())?,
             hang_up: if ignores(&status, HANG_UP) { None } else { Some(listen(SignalKind::hangup())?) },
             first: None,
@@ -80,7 +107,7 @@ impl Signals {
             let signal = tokio::select! {
                 biased;
                 _ = self.interrupt.recv() => {
-                    IS_INTERRUPTED.store(true, Ordering::Relaxed);
+                    INTERRUPT_HANDLED.store(true, Ordering::Relaxed);
                     INTERRUPT
                 }
                 _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),

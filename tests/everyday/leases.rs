@@ -171,15 +171,29 @@ fn a_job_learns_what_ended_it(machine: &Machine) -> Result<()> {
 
 /// A loop that somebody stops does not go on with its next command.
 fn a_loop_ends_by_one_interrupt(machine: &Machine) -> Result<()> {
-    for command in ["remuda run --pool default --wait 30s --", "remuda acquire --pool default --wait 30s --"] {
-        let lines = format!("for n in 1 2 3; do {command} sh -c 'echo up; exec sleep 60'; done; echo not reached\n");
+    let job = "sh -c 'echo up; exec sleep 60'";
+    let mut failed = Vec::new();
+    for command in [
+        format!("remuda run --pool default --wait 30s -- {job}"),
+        format!("remuda acquire --pool default --wait 30s -- {job}"),
+        format!("remuda exec -- {job}"),
+        format!("remuda shell -- {job}"),
+        // Remuda itself fails after the Ctrl-C, since it cannot write the command's last output.
+        r#"remuda exec -- sh -c 'trap "echo bye" INT; echo up >&2; sleep 60' > /dev/full"#.to_owned(),
+    ] {
+        let lines = format!("for n in 1 2; do {command}; echo not reached; exit; done\n");
         std::fs::write(machine.path("typed.sh"), lines)?;
-        let typed = "until grep -q up seen 2> /dev/null; do sleep 0.05; done; printf '\\003'; sleep 2";
+        let wait_for = |condition: &str| format!("until {condition} 2> /dev/null; do sleep 0.05; done");
+        let typed = format!("{}; printf '\\003'; {}", wait_for("grep -q up seen"), wait_for("[ -e over ]"));
         let said = machine.types(&format!(
-            "rm -f seen; {{ {typed}; }} | timeout 50 script -qefc 'bash typed.sh' /dev/null | tee seen"
+            "rm -f seen over; export REMUDA_LEASE=$PWD/loop.json; remuda acquire --pool default --ttl 5m --wait 30s >&2; \
+             {{ {typed}; }} | {{ timeout 50 script -qefc 'bash typed.sh' /dev/null; touch over; }} | tee seen; remuda return >&2"
         ))?;
-        ensure!(said.out.matches("up").count() == 1 && !said.out.contains("not reached"), "{command}: {said:?}");
+        if !said.out.contains("^C") || said.out.contains("not reached") {
+            failed.push(format!("{command}: {said:?}"));
+        }
     }
+    ensure!(failed.is_empty(), "{failed:#?}");
     all_are_back(machine)
 }
 

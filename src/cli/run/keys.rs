@@ -10,6 +10,7 @@
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_client::Error;
 use remuda_client::execution::Execution;
@@ -24,6 +25,8 @@ use super::screen::wait;
 const PIECE: usize = 4096;
 /// Pieces that wait to be sent: more keys than anybody types at a shell that does not answer. The rest waits in the terminal.
 const AHEAD: usize = 4096;
+/// The byte that Ctrl-C sends.
+const CTRL_C: u8 = 0x03;
 
 /// A terminal that hands on each key. Dropping it puts the terminal back.
 #[derive(Debug)]
@@ -62,8 +65,9 @@ pub(super) fn size() -> (u16, u16) {
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }
 
-/// Types our keys at the command's terminal until it ends, and says when the user wants to leave.
-pub(super) async fn pass_on(execution: Arc<Execution>, leave: oneshot::Sender<()>) {
+/// Types our keys at the command's terminal until it ends, and says when the user wants to leave. Sets `typed_ctrl_c`
+/// once Ctrl-C is among them.
+pub(super) async fn pass_on(execution: Arc<Execution>, leave: oneshot::Sender<()>, typed_ctrl_c: Arc<AtomicBool>) {
     let (send, mut pieces) = mpsc::channel(AHEAD);
     // It ends with the process: a read cannot be cancelled.
     std::thread::spawn(move || read(rustix::stdio::stdin(), &send, leave));
@@ -73,6 +77,7 @@ pub(super) async fn pass_on(execution: Arc<Execution>, leave: oneshot::Sender<()
         while let Ok(more) = pieces.try_recv() {
             typed.extend(more);
         }
+        typed_ctrl_c.fetch_or(typed.contains(&CTRL_C), Ordering::Relaxed);
         // Where that fails the command has ended, or its output says what is wrong.
         offset = type_at(&execution, offset, &typed).await.ok();
     }

@@ -16,6 +16,7 @@
 use std::collections::HashMap;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_client::execution::Execution;
 use remuda_client::{Client, Lease};
@@ -31,7 +32,7 @@ use super::{End, Files, Wait, acquire, attend, exit, explain, give_back, keys, s
 use crate::args::{Context, ShellArgs, WantedArgs};
 use crate::failure::Failure;
 use crate::lease_file::StoredLease;
-use crate::signals::{GOODBYE, HANG_UP, Signals};
+use crate::signals::{GOODBYE, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
 use crate::workers::actor;
 use crate::{leases, names, waiting};
 
@@ -39,17 +40,25 @@ use crate::{leases, names, waiting};
 const SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
 /// What is to be opened.
-struct Shell {
+struct Shell<'a> {
     id: Option<String>,
     command: Vec<String>,
     files: Files,
+    /// Set if the user's Ctrl-C has killed the command.
+    killed_by_ctrl_c: &'a AtomicBool,
 }
 
 pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
-    exit(run_to_end(context, args).await)
+    let killed_by_ctrl_c = AtomicBool::new(false);
+    let code = exit(run_to_end(context, args, &killed_by_ctrl_c).await);
+    // The key went only to the worker, so a script around this command has not seen it yet.
+    if killed_by_ctrl_c.into_inner() {
+        interrupt_foreground_group();
+    }
+    code
 }
 
-async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
+async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &AtomicBool) -> Result<u8, Failure> {
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
@@ -59,7 +68,7 @@ async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("name a worker that you hold, or say which one to lease: not both"));
     }
-    let shell = Shell { id, command, files: Files::new(folder.as_deref(), &[])? };
+    let shell = Shell { id, command, files: Files::new(folder.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {
@@ -96,7 +105,7 @@ async fn run_to_end(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
 }
 
 /// Opens a shell under a lease, until one of them ends.
-async fn open(client: &Client, lease: Lease, mut args: Shell, signals: &mut Signals) -> Result<u8, Failure> {
+async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
     if let Some(signal) = bring_up_to_date(&mut args.files, (client, &lease), signals).await? {
         return Ok(signalled(signal));
     }
@@ -115,7 +124,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell, signals: &mut Sign
 
     let raw = RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
-    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), leave));
+    let typed_ctrl_c = Arc::new(AtomicBool::new(false));
+    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), leave, Arc::clone(&typed_ctrl_c)));
     let sizing = tokio::spawn(keep_size(Arc::clone(&execution)));
     let end = tokio::select! {
         end = attend(&execution, (client, lease), false, (None, &mut relayed)) => end,
@@ -134,6 +144,8 @@ async fn open(client: &Client, lease: Lease, mut args: Shell, signals: &mut Sign
     }
     let ended = match end {
         Ok(End::Exited(ended)) => {
+            let is_killed = ended.status.signal == INTERRUPT && typed_ctrl_c.load(Ordering::Relaxed);
+            args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
             explain(&ended.status);
             status(&ended.status)
         }
