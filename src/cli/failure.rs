@@ -52,6 +52,8 @@ pub(crate) const INTERRUPTED: u8 = 130;
 pub(crate) enum Failure {
     /// The cluster, an agent or the way there.
     Call(Error),
+    /// The client could not be set up from the endpoints, CA and token that were given.
+    ClientSetup { error: Error, hint: String },
     /// A return that did not end well.
     Return(WorkerReturnError),
     /// The caller's words.
@@ -96,7 +98,7 @@ impl Failure {
     /// The exit status.
     pub(crate) fn status(&self) -> u8 {
         match self {
-            Self::Call(error) => of_error(error),
+            Self::Call(error) | Self::ClientSetup { error, .. } => of_error(error),
             Self::Return(error) => match error {
                 WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => CONFLICT,
                 WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => UNHEALTHY,
@@ -120,6 +122,7 @@ impl Failure {
     pub(crate) fn reason(&self) -> Option<&str> {
         match self {
             Self::Call(error)
+            | Self::ClientSetup { error, .. }
             | Self::Return(
                 WorkerReturnError::Stale(error)
                 | WorkerReturnError::Refused(error)
@@ -138,6 +141,7 @@ impl Failure {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
                 error.message().to_owned()
             }
+            Self::ClientSetup { error, .. } => error.message().to_owned(),
             Self::Return(error) => error.to_string(),
             Self::NewCluster(error) => error.to_string(),
             Self::Usage(message)
@@ -176,6 +180,10 @@ impl Failure {
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) => {
                 note(format_args!("hint: `remuda explain {reason}` says what to do"));
                 note(format_args!("reason: {reason}"));
+            }
+            Self::ClientSetup { error, hint } => {
+                note(format_args!("hint: {hint}"));
+                note(format_args!("reason: {}", error.reason()));
             }
             Self::Usage(_) => note("hint: see `remuda --help`"),
             Self::NewCluster(error) => {

@@ -73,6 +73,20 @@ const READ: &[(&str, &str, &str)] = &[
         "error: an access token stands where the name of its file belongs\n",
     ),
     (
+        "the local socket with a missing or broken CA and token",
+        r#"socket=unix:$HOME/dev/replica-1/admin.sock
+        for file in /missing README; do REMUDA_CACERT=$file REMUDA_TOKEN_FILE=$file remuda --endpoints $socket pool list | grep -c default; done
+        REMUDA_CACERT=/missing REMUDA_TOKEN_FILE=/missing REMUDA_ENDPOINTS="\"$socket\"" remuda pool list | grep -c default"#,
+        "1\n1\n1\n",
+    ),
+    (
+        "hints for a CA or token that cannot be read",
+        "for flag in --ca --token-file; do for file in /missing README .git; do remuda $flag $file pool list; echo $?; done 2>&1 | \
+         grep -v ^error | sort -u; done",
+        "2\nhint: --ca or REMUDA_CACERT must name {}\nreason: INVALID_FIELD\n\
+         2\nhint: --token-file or REMUDA_TOKEN_FILE must name {}\nreason: INVALID_FIELD\n",
+    ),
+    (
         "a key for its file",
         r#"cd ~/dev/certs; for key in "$(cat replica.key)" "$(base64 -w0 replica.key)"; do REMUDA_SERVER__TLS__KEY=$key remuda server \
         --set data_dir=$OLDPWD/data --set cluster=1=127.0.0.1:7401,7400 --set=listen.{client,admin}=127.0.0.1:0 \

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
+use remuda_client::endpoints::names_none;
 use remuda_client::{AccessToken, Client, ClientBuilder, Patience, reason};
 use remuda_daemon::files;
 use remuda_wire::v1::GetTimeRequest;
@@ -47,19 +48,41 @@ impl Context {
     }
 
     pub(super) fn quiet_client(&self) -> Result<Client, Failure> {
-        Ok(self.client_of(&self.endpoints)?.build()?)
+        self.client_of(&self.endpoints)?.build().map_err(|error| {
+            let hint = self.setup_hint(error.message());
+            Failure::ClientSetup { error, hint }
+        })
+    }
+
+    /// Says which option to correct after the client could not be built.
+    fn setup_hint(&self, message: &str) -> String {
+        let is_about = |file: &Option<PathBuf>| {
+            file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
+        };
+        let hint = if is_about(&self.token_file) {
+            "--token-file or REMUDA_TOKEN_FILE must name a readable file that contains an access token"
+        } else if is_about(&self.ca) {
+            "--ca or REMUDA_CACERT must name a readable PEM file that contains the cluster's CA"
+        } else {
+            "check --endpoints, --ca and --token-file, or REMUDA_ENDPOINTS, REMUDA_CACERT and REMUDA_TOKEN_FILE"
+        };
+        hint.to_owned()
     }
 
     /// A client of these endpoints in the making, with the CA and the access token that were given.
     pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
+        // A replica's own socket needs no CA. Operators use it to recover, so a broken CA file must not get in the way.
+        if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_socket(endpoint)) {
+            return Ok(builder);
+        }
         let builder = match &self.ca {
             Some(path) if files::is_stream(path) => builder.ca(self.piped("--ca", path)?),
             Some(path) => builder.ca_file(path),
             None => builder,
         };
         // A replica's own socket asks for none, and the file may be about to be made there.
-        if endpoints.iter().any(|endpoint| endpoint.starts_with("unix:")) {
+        if endpoints.iter().any(|endpoint| is_socket(endpoint)) {
             return Ok(builder);
         }
         let (name, text) = match &self.token_file {
@@ -85,6 +108,11 @@ impl Context {
         let text = files::read(path).map_err(|error| Failure::usage(format!("{flag} -: {error}")))?;
         Ok(self.piped.get_or_init(|| text))
     }
+}
+
+/// Returns `true` for a replica's local socket. As in the client, spaces and quotes before the endpoint are ignored.
+fn is_socket(endpoint: &str) -> bool {
+    endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
 }
 
 async fn say_if_silent(client: Client, endpoints: String) {
