@@ -10,7 +10,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 
-use remuda_daemon::settings::Sources;
+use remuda_daemon::settings::{Sources, unquote};
 use remuda_daemon::{log, parent};
 use remuda_server::config::ServerConfig;
 use tokio::signal::unix::{SignalKind, signal};
@@ -34,7 +34,7 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
     let filter = log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMONS } else { COMMANDS })?;
     let serves = daemon || matches!(command, Command::Dev(_));
-    write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| format == "json"))
+    write_logs(serves, filter, std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"))
 }
 
 /// Sets up logging. A task that logs never waits for the reader of the log.
@@ -54,12 +54,10 @@ pub(crate) fn write_logs(serves: bool, filter: EnvFilter, json: bool) -> Result<
 /// The filter that was asked for, or else the default one.
 fn log_filter(asked: Option<OsString>, default: &str) -> Result<EnvFilter, Failure> {
     let wrong = |why: String| Failure::usage(format!("REMUDA_LOG: {why}"));
-    match asked.filter(|asked| !asked.is_empty()) {
-        None => Ok(EnvFilter::new(default)),
-        Some(asked) => {
-            let asked = asked.to_str().ok_or_else(|| wrong("must be UTF-8".to_owned()))?;
-            EnvFilter::builder().parse(asked).map_err(|error| wrong(error.to_string()))
-        }
+    let asked = asked.unwrap_or_default();
+    match unquote(asked.to_str().ok_or_else(|| wrong("must be UTF-8".to_owned()))?) {
+        "" => Ok(EnvFilter::new(default)),
+        asked => EnvFilter::builder().parse(asked).map_err(|error| wrong(error.to_string())),
     }
 }
 

@@ -29,12 +29,14 @@ use crate::files;
 
 mod form;
 mod problem;
+mod quotes;
 #[cfg(test)]
 mod tests;
 mod walk;
 
 pub use form::{Check, Form, ListCheck};
 pub use problem::{ConfigError, Origin, Problem, line};
+pub use quotes::unquote;
 
 /// One setting.
 #[derive(Debug, Clone, Copy)]
@@ -154,10 +156,15 @@ impl Schema {
             let key = key.to_ascii_lowercase().replace("__", ".");
             let origin = Origin::Variable(name.to_string_lossy().into_owned());
             let value = value.to_str().ok_or_else(|| "must be UTF-8".to_owned());
+            let value = value.and_then(|value| self.unquote(&key, value));
+            if value == Ok("") {
+                continue;
+            }
             settings.lay(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
         }
         for (key, value) in &sources.flags {
-            settings.lay(key, self.parse(key, value), Origin::Flag, &mut problems);
+            let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
+            settings.lay(key, value, Origin::Flag, &mut problems);
         }
         for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
             // A value that was refused is there, however wrong.
@@ -190,6 +197,14 @@ impl Schema {
         if errors.is_empty() {
             let mut walk = walk::Walk { schema: self, place: &place, settings, problems };
             walk.section("", table.get_ref());
+        }
+    }
+
+    /// Removes the quotes around the value of a variable or a flag.
+    fn unquote<'a>(&self, path: &str, text: &'a str) -> Result<&'a str, String> {
+        match self.find(path) {
+            Some(Key { form: Form::Path, .. }) => quotes::unquote_path(path, text),
+            _ => Ok(unquote(text)),
         }
     }
 

@@ -102,3 +102,20 @@ fn a_variable_that_is_set_to_nothing_is_unset() -> Result<()> {
     ensure!(said.err.contains("state_dir: must be set") && !said.err.contains("listen"), "{said:?}");
     Ok(())
 }
+
+#[test]
+fn a_quoted_directory_loses_its_quotes_unless_data_is_stored_there() -> Result<()> {
+    // Each start lasts until the process has locked its directory. Port 0 takes a free port.
+    let start = r#"export REMUDA_SERVER__DATA_DIR="\"$PWD/replica\"" REMUDA_AGENT__STATE_DIR="\"$PWD/agent\""
+        printf '[[workers]]\npool = "p"\nname = "w"\n' > agent.toml
+        server() { exec remuda server --set cluster=1=127.0.0.1:0 --set=listen.{client,peer,admin}=127.0.0.1:0; }
+        agent() { exec remuda agent --config agent.toml --set endpoints=127.0.0.1:0 --set containment=off --set cgroup=off; }
+        start() { $1 > log 2>&1 & when "find . -iname '*lock' -path '*/$2*' -not -path './.git/*' | grep . || ! kill -0 $!"; kill $!; wait; }
+        "#;
+    let fresh = format!("{start} start server replica; start agent agent; ls -d */");
+    let stored = format!(
+        r#"{start} mkdir -p "\"$PWD/"{{replica,agent}}'"/lost+found'
+        start server replica; grep -c 'with its quotes' log; start agent agent; grep -c 'with its quotes' log; ls -d */"#
+    );
+    Machine::bare()?.shows(&[("a first start", &fresh, "agent/\nreplica/\n"), ("stored data", &stored, "1\n1\n\"/\n")])
+}

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 
 use remuda_agent::config::SCHEMA as AGENT;
+use remuda_daemon::settings::unquote;
 use remuda_server::config::SCHEMA as SERVER;
 
 /// Settings that `remuda dev` gives each child by itself.
@@ -36,7 +37,8 @@ pub(super) fn own(id: u16, here: impl Iterator<Item = (OsString, OsString)>) -> 
             return Some((name, String::new()));
         }
         // The child itself refuses what is no number.
-        let first: u64 = value.to_str().filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
+        let first: u64 =
+            value.to_str().map(unquote).filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
         let first = first.checked_add(u64::from(id.saturating_sub(1)) * USER_IDS)?;
         Some((name, first.to_string()))
     };

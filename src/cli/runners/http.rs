@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use remuda_daemon::files;
+use remuda_daemon::settings::unquote;
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
@@ -82,7 +83,7 @@ impl Token {
     pub(super) fn of(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
             (Some(file), _) => Self::in_file(file, flag)?,
-            (None, Some(text)) => Self::Text(text),
+            (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
             (None, None) => {
                 return Err(Failure::usage(format!(
                     "give the CI server's token with {flag} or {variable}; --token-file is for an account of Remuda"

@@ -152,3 +152,26 @@ fn a_path_may_begin_with_the_home_folder() {
     let reported = reported(read("id = 1\nfolder = '~other/x'", &[], &[]));
     assert!(reported[0].starts_with("trial.toml:2: folder: begins with ~"), "{reported:?}");
 }
+
+#[test]
+fn quotes_around_variables_and_flags_are_dropped() {
+    let environment = [
+        ("TRIAL__ID", "\"8\""),
+        ("TRIAL__FOLDER", "\"/srv/it's here\""),
+        ("TRIAL__LIST", "'a b'"),
+        ("TRIAL__MODE", "\"\""),
+        ("TRIAL__WORD", "'a''b'"),
+    ];
+    let settings = read("", &environment, &[("net.open", "'true'")]).unwrap();
+    let expected = r#"id = 8
+        folder = "/srv/it's here"
+        list = ["a", "b"]
+        mode = "safe"
+        word = "'a''b'"
+        net = { address = "127.0.0.1:1", open = true }"#;
+    assert_eq!(settings.build::<Table>().unwrap(), expected.parse::<Table>().unwrap());
+    for stray in ["\"/srv", "\"/srv\" # data", "\"'/srv'\""] {
+        let reported = reported(read("id = 1", &[("TRIAL__FOLDER", stray)], &[]));
+        assert!(reported[0].starts_with("TRIAL__FOLDER: folder: has a stray quote"), "{reported:?}");
+    }
+}

@@ -1,0 +1,47 @@
+//! Quotes around the values of variables and flags.
+//!
+//! A shell removes them, but `docker run --env-file` and argument lists in manifests pass them on as part of the value.
+
+use std::fs;
+use std::io::ErrorKind;
+
+const QUOTES: [char; 2] = ['"', '\''];
+
+/// Removes one pair of matching quotes that encloses the whole text.
+pub fn unquote(text: &str) -> &str {
+    let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote));
+    QUOTES.into_iter().find_map(inside).unwrap_or(text)
+}
+
+/// Removes the quotes around the path of setting `key`.
+///
+/// Earlier releases took the quotes literally, and stored their data below a directory named `"`. Such a path is kept as it is,
+/// because a process that ignored it would start with no data.
+pub(super) fn unquote_path<'a>(key: &str, text: &'a str) -> Result<&'a str, String> {
+    if !text.starts_with(QUOTES) {
+        return Ok(text);
+    }
+    if has_content(text) {
+        tracing::warn!(
+            "{key}: using the relative path {text} with its quotes, because data exists there. To use the path without quotes, \
+             stop this process and move the data"
+        );
+        return Ok(text);
+    }
+    let path = unquote(text);
+    if path.starts_with(QUOTES) {
+        Err(format!("has a stray quote: write the path without quotes, not {text}"))
+    } else {
+        Ok(path)
+    }
+}
+
+/// Returns `false` only if the path is certainly missing or an empty directory.
+fn has_content(path: &str) -> bool {
+    match fs::read_dir(path) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) if error.kind() == ErrorKind::NotFound => false,
+        // The working directory itself may be inaccessible, and then nothing was stored in it.
+        Err(_) => fs::symlink_metadata(path.split('/').next().unwrap_or(path)).is_ok(),
+    }
+}
