@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::settings::{Form, Unset};
 use remuda_wire::selector::{is_key, is_value};
 use serde::{Deserialize, Serialize};
@@ -61,7 +62,10 @@ const ENDPOINTS: Form = Form::List {
     // Quotes are part of a variable where `docker run --env-file` sets it.
     between: &[',', '"', '\''],
     check: |list| match list.iter().find(|text| !is_endpoint(&as_url(text))) {
-        Some(wrong) => Err(format!("must hold endpoints of the form [http[s]://]host:port, not {wrong:?}")),
+        Some(wrong) => Err(with_bracket_hint(
+            format!("must hold endpoints of the form [http[s]://]host:port, not {wrong:?}"),
+            wrong,
+        )),
         None if list.is_empty() || list.len() > limits::ENDPOINTS_MAX => {
             Err(format!("must list 1 to {} endpoints", limits::ENDPOINTS_MAX))
         }
@@ -70,7 +74,7 @@ const ENDPOINTS: Form = Form::List {
 };
 const URL: Form = Form::Text(|text| {
     let form = "must be of the form [http[s]://]host:port";
-    is_endpoint(&as_url(text)).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
+    is_endpoint(&as_url(text)).then_some(()).ok_or_else(|| with_bracket_hint(format!("{form}, not {text:?}"), text))
 });
 const ID: Form = Form::Text(|text| {
     let form = "lower-case letters, digits and dashes, beginning with a letter and not ending with a dash";

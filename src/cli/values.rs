@@ -3,10 +3,12 @@
 //!
 //! Never here: which values are sensible; the cluster judges them.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use remuda_daemon::address::{missing_brackets, with_bracket_hint};
 use remuda_daemon::files;
 use remuda_wire::convert::limits::DURATION_DAYS_MAX;
 
@@ -40,6 +42,16 @@ pub(crate) fn whole<T: TryFrom<u64>>(
         let fitting = number.and_then(|number| T::try_from(number).ok());
         fitting.ok_or_else(|| format!("must be a whole number from {least} to {most}"))
     }
+}
+
+/// Parses an `ip:port` to listen on.
+pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| with_bracket_hint("must be an address of the form ip:port".to_owned(), text))
+}
+
+/// Rejects an endpoint whose IPv6 address lacks brackets. The cluster checks the rest.
+pub(crate) fn endpoint(text: &str) -> Result<String, String> {
+    missing_brackets(text).map_or_else(|| Ok(text.to_owned()), Err)
 }
 
 /// A path, in which `~` is the home folder: a shell leaves it alone in `--file=~/x`, and a variable may come from elsewhere.

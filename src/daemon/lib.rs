@@ -5,6 +5,7 @@
 //!
 //! Never here: what a setting is for. Nothing of ours is imported.
 
+pub mod address;
 pub mod atomic_file;
 pub mod catch_panic;
 pub mod escape;

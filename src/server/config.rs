@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::settings::{Form, Unset};
 use remuda_transport::{REPLICA_NAME, ReplicaFiles, is_replica_name};
 use serde::{Deserialize, Deserializer};
@@ -22,7 +23,11 @@ pub use remuda_daemon::settings::{ConfigError, Sources};
 
 const ENDPOINT: Form = Form::Text(|text| {
     let good = text.is_empty() || endpoint(text).is_some();
-    if good { Ok(()) } else { Err(format!("must be an endpoint of the form host:port, not {text:?}")) }
+    if good {
+        Ok(())
+    } else {
+        Err(with_bracket_hint(format!("must be an endpoint of the form host:port, not {text:?}"), text))
+    }
 });
 const REPLICAS: Form = Form::Text(|text| {
     let form = "must be a DNS name with a dot that no host has";
@@ -35,7 +40,7 @@ const MEMBERS: Form = Form::List { between: &[' '], check: |list| member_list(li
 const HOSTS: Form = Form::List {
     between: &[','],
     check: |list| match list.iter().find(|text| !is_host(text)) {
-        Some(wrong) => Err(format!("must hold names of hosts without a port, not {wrong:?}")),
+        Some(wrong) => Err(with_bracket_hint(format!("must hold names of hosts without a port, not {wrong:?}"), wrong)),
         None => Ok(()),
     },
 };
@@ -387,12 +392,12 @@ pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
     let id: u64 = id.trim().parse().ok().filter(|id| *id > 0).ok_or_else(form)?;
     let (peer, client) = rest.split_once(',').map_or((rest, None), |(peer, client)| (peer, Some(client)));
     let peer = peer.trim().to_owned();
-    let (host, _) = endpoint(&peer).ok_or_else(form)?;
+    let (host, _) = endpoint(&peer).ok_or_else(|| with_bracket_hint(form(), &peer))?;
     let client = match client.map(str::trim) {
         None => None,
         Some(client) if endpoint(client).is_some() => Some(client.to_owned()),
         Some(port) if port.parse::<u16>().is_ok() => Some(format!("{host}:{port}")),
-        Some(_) => return Err(form()),
+        Some(client) => return Err(with_bracket_hint(form(), client)),
     };
     Ok((id, MemberAddress { peer, client }))
 }
@@ -401,7 +406,8 @@ pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
 pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok()?;
-    (!host.is_empty() && !host.contains(['/', ' ', '@', '='])).then_some((host, port))
+    let lacks_brackets = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
+    (!host.is_empty() && !lacks_brackets && !host.contains(['/', ' ', '@', '='])).then_some((host, port))
 }
 
 /// Whether a text is the name or address of a host, without a port.

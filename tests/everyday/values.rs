@@ -207,3 +207,30 @@ fn the_home_folder_is_found_without_home() -> Result<()> {
     ensure!(said.status.code() == Some(3) && said.err.contains("no lease file"), "{said:?}");
     Ok(())
 }
+
+#[test]
+fn an_ipv6_address_without_brackets_is_rejected_with_a_hint() -> Result<()> {
+    let machine = Machine::bare()?;
+    // Neither has all the settings that it needs, so neither starts even if it accepts the address.
+    let server = ["cluster=1=::1:17791,17790", "cluster=1=[::1]:1,::1:17791", "advertise.peer=::1:17791"]
+        .into_iter()
+        .chain(["advertise.client=::1:17791", "listen.client=::1:17791", "console.hosts=::1"])
+        .map(|setting| format!("server --set '{setting}'"));
+    let agent = ["endpoints=::1:17791", "advertise=https://::1:17791", "listen=::1:17791", "admin=::1:17791"]
+        .map(|setting| format!("agent --set '{setting}'"));
+    let others = [
+        "--endpoints ::1:17791 pool list",
+        "--endpoints unix:missing cluster add ::1:17791",
+        "runners command --admin ::1:17791 -- true",
+        "runners gitea http://::1:17791/web",
+    ];
+    let mut failed = Vec::new();
+    for command in server.chain(agent).chain(others.map(str::to_owned)) {
+        let said = machine.types(&format!("remuda {command}"))?;
+        if said.status.code() != Some(2) || !said.err.contains("in brackets, as in [::1]") {
+            failed.push(format!("{command}: {said:?}"));
+        }
+    }
+    ensure!(failed.is_empty(), "{failed:#?}");
+    Ok(())
+}

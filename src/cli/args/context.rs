@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use remuda_client::endpoints::names_none;
 use remuda_client::{AccessToken, Client, ClientBuilder, Patience, reason};
+use remuda_daemon::address::missing_brackets;
 use remuda_daemon::files;
 use remuda_wire::v1::GetTimeRequest;
 
@@ -59,10 +60,13 @@ impl Context {
         let is_about = |file: &Option<PathBuf>| {
             file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
         };
+        let mut endpoints = self.endpoints.iter().flat_map(|list| list.split_whitespace());
         let hint = if is_about(&self.token_file) {
             "--token-file or REMUDA_TOKEN_FILE must name a readable file that contains an access token"
         } else if is_about(&self.ca) {
             "--ca or REMUDA_CACERT must name a readable PEM file that contains the cluster's CA"
+        } else if let Some(hint) = endpoints.find_map(|endpoint| missing_brackets(endpoint.trim_matches(['"', '\'']))) {
+            return hint;
         } else {
             "check --endpoints, --ca and --token-file, or REMUDA_ENDPOINTS, REMUDA_CACERT and REMUDA_TOKEN_FILE"
         };

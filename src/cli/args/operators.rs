@@ -393,7 +393,7 @@ pub(crate) struct TransferArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AddReplicaArgs {
     /// Peer endpoints of the new replicas, as `remuda cluster status` lists those that wait
-    #[arg(required = true, value_name = "HOST:PORT")]
+    #[arg(required = true, value_name = "HOST:PORT", value_parser = values::endpoint)]
     pub(crate) replicas: Vec<String>,
     /// Wait neither for replicas that do not answer yet, nor until they have caught up and vote
     #[arg(long)]

@@ -199,7 +199,7 @@ pub(crate) struct RunnersArgs {
     #[arg(long, value_name = "FOLDER", value_parser = values::path())]
     pub(crate) state_dir: Option<PathBuf>,
     /// Serve /metrics, /livez and /readyz here, in plain text
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = values::socket_address)]
     pub(crate) admin: Option<SocketAddr>,
 }
 

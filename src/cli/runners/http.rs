@@ -10,6 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::files;
 use remuda_daemon::settings::unquote;
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RETRY_AFTER};
@@ -131,7 +132,8 @@ impl Http {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
-            Failure::usage("the CI server's address must be that of its pages, such as https://git.example/web")
+            let message = "the CI server's address must be that of its pages, such as https://git.example/web";
+            Failure::usage(with_bracket_hint(message.to_owned(), typed))
         })?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err(Failure::usage("the CI server's address must have no user and no password"));

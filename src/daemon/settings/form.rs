@@ -11,6 +11,7 @@ use std::path::Path;
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
+use crate::address::with_bracket_hint;
 use crate::files;
 
 /// Says what is wrong with a text, if anything.
@@ -112,7 +113,11 @@ impl Form {
             Form::Word(words) => words.contains(&text),
             _ => true,
         };
-        if fits { Ok(Value::String(text.to_owned())) } else { self.refuse(text) }
+        match self {
+            _ if fits => Ok(Value::String(text.to_owned())),
+            Form::Address => self.refuse(text).map_err(|problem| with_bracket_hint(problem, text)),
+            _ => self.refuse(text),
+        }
     }
 
     fn table(&self, table: &DeTable<'_>) -> Result<Value, Fault> {
