@@ -19,6 +19,7 @@ fn a_worker_is_worked_on_beside_its_job_and_without_one() -> Result<()> {
     commands_follow_each_other(&machine).context("`remuda acquire`")?;
     a_command_whose_output_cannot_be_written_is_ended(&machine).context("a full disk")?;
     a_shell_has_a_terminal_and_leaves_ours_as_it_was(&machine).context("`remuda shell`")?;
+    keys_typed_before_a_shell_starts_arrive_unchanged(&machine).context("Ctrl-D typed ahead")?;
     a_shell_with_a_name_goes_on_when_its_window_is_closed(&machine).context("`remuda shell --id`")
 }
 
@@ -78,6 +79,20 @@ fn a_shell_has_a_terminal_and_leaves_ours_as_it_was(machine: &Machine) -> Result
     ensure!(said.contains("33 99") && said.contains("status 7") && said.contains("same"), "{said}");
     // The terminal is newer than the worker's list of terminals.
     ensure!(said.contains("is xterm-256color") && !said.contains("unknown terminal"), "{said}");
+    Ok(())
+}
+
+fn keys_typed_before_a_shell_starts_arrive_unchanged(machine: &Machine) -> Result<()> {
+    // The terminal's echo of the last key shows that all of them are waiting in it.
+    let lines = format!(
+        "{ACQUIRE}; until grep -q END ahead; do sleep 0.05; done; \
+         remuda shell -- sh -c 'echo got $(timeout --foreground 10 cat | od -An -tx1).'; remuda return > /dev/null; echo over\n"
+    );
+    std::fs::write(machine.path("typed.sh"), lines)?;
+    let typed = "printf 'a\\nb\\004\\004END'; until grep -q over ahead 2> /dev/null; do sleep 0.05; done";
+    let said =
+        machine.ok(&format!("{{ {typed}; }} | timeout 50 script -qefc 'bash typed.sh' /dev/null | tee ahead"))?;
+    ensure!(said.contains("got 61 0a 62."), "{said}");
     Ok(())
 }
 

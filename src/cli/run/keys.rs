@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_client::Error;
 use remuda_client::execution::Execution;
-use rustix::event::PollFlags;
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
-use rustix::termios::{OptionalActions, Termios};
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use tokio::sync::{mpsc, oneshot};
 
 use super::screen::wait;
@@ -35,10 +35,13 @@ pub(super) struct RawTerminal {
 }
 
 impl RawTerminal {
-    pub(super) fn new() -> Result<Self, Errno> {
-        let before = rustix::termios::tcgetattr(rustix::stdio::stdin())?;
+    /// Switches our terminal to raw mode. Also returns the lines that were typed before, which must be passed on first.
+    pub(super) fn new() -> Result<(Self, Vec<u8>), Errno> {
+        let stdin = rustix::stdio::stdin();
+        let terminal = Self { before: rustix::termios::tcgetattr(stdin)? };
+        let typed_ahead = take_typed_lines(stdin, &terminal.before)?;
         make_raw()?;
-        Ok(Self { before })
+        Ok((terminal, typed_ahead))
     }
 }
 
@@ -47,6 +50,34 @@ impl Drop for RawTerminal {
         // A terminal that is gone needs nothing.
         let _ = rustix::termios::tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &self.before);
     }
+}
+
+/// Reads the complete lines that wait in a terminal in canonical mode, including each Ctrl-D that ended one. The kernel stores
+/// that key as a NUL, which is what a read in raw mode would return.
+fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>, Errno> {
+    let mut typed = Vec::new();
+    if !modes.local_modes.contains(LocalModes::ICANON) {
+        return Ok(typed);
+    }
+    // From here on Ctrl-D is an ordinary character, so one that arrives before raw mode is not lost either.
+    let mut without_eof = modes.clone();
+    without_eof.special_codes[SpecialCodeIndex::VEOF] = 0;
+    rustix::termios::tcsetattr(terminal, OptionalActions::Now, &without_eof)?;
+    let mut line = [0; PIECE];
+    // The terminal holds no more than this, so every line from before the change is read.
+    while typed.len() < PIECE {
+        let mut polled = [PollFd::from_borrowed_fd(terminal, PollFlags::IN)];
+        let ready = rustix::event::poll(&mut polled, Some(&Timespec::default()));
+        if ready.is_err() || polled[0].revents() != PollFlags::IN {
+            break;
+        }
+        let Ok(count) = rustix::io::read(terminal, &mut line) else { break };
+        typed.extend(&line[..count]);
+        if !line[..count].ends_with(b"\n") {
+            typed.push(modes.special_codes[SpecialCodeIndex::VEOF]);
+        }
+    }
+    Ok(typed)
 }
 
 /// Has the terminal hand on each key. To be repeated when this process goes on after it was stopped: the shell that it was
@@ -67,10 +98,15 @@ pub(super) fn size() -> (u16, u16) {
 
 /// Types our keys at the command's terminal until it ends, and says when the user wants to leave. Sets `typed_ctrl_c`
 /// once Ctrl-C is among them.
-pub(super) async fn pass_on(execution: Arc<Execution>, leave: oneshot::Sender<()>, typed_ctrl_c: Arc<AtomicBool>) {
+pub(super) async fn pass_on(
+    execution: Arc<Execution>,
+    typed_ahead: Vec<u8>,
+    leave: oneshot::Sender<()>,
+    typed_ctrl_c: Arc<AtomicBool>,
+) {
     let (send, mut pieces) = mpsc::channel(AHEAD);
     // It ends with the process: a read cannot be cancelled.
-    std::thread::spawn(move || read(rustix::stdio::stdin(), &send, leave));
+    std::thread::spawn(move || read(rustix::stdio::stdin(), typed_ahead, &send, leave));
     let mut offset = None;
     while let Some(mut typed) = pieces.recv().await {
         // What was typed during the last call goes in one.
@@ -93,15 +129,21 @@ async fn type_at(execution: &Execution, offset: Option<u64>, typed: &[u8]) -> Re
     execution.write(offset, typed, false).await
 }
 
-fn read(terminal: BorrowedFd<'_>, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
-    let (mut escape, mut typed) = (Escape::default(), [0_u8; PIECE]);
-    while wait(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
-        let count = match rustix::io::read(terminal, &mut typed) {
-            Err(Errno::INTR | Errno::AGAIN) => continue,
-            Ok(0) | Err(_) => return,
-            Ok(count) => count,
-        };
-        let Some(keys) = escape.take(&typed[..count]) else {
+fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
+    let mut escape = Escape::default();
+    let mut buffer = [0_u8; PIECE];
+    let next_keys = || {
+        while wait(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
+            match rustix::io::read(terminal, &mut buffer) {
+                Err(Errno::INTR | Errno::AGAIN) => {}
+                Ok(0) | Err(_) => break,
+                Ok(count) => return Some(buffer[..count].to_vec()),
+            }
+        }
+        None
+    };
+    for typed in std::iter::once(typed_ahead).chain(std::iter::from_fn(next_keys)) {
+        let Some(keys) = escape.take(&typed) else {
             let _ = leave.send(());
             return;
         };
@@ -160,7 +202,7 @@ mod tests {
         let (terminal, mut keys) = std::io::pipe().expect("a pipe");
         let ((send, _untaken), (leave, mut left)) = (mpsc::channel(AHEAD), oneshot::channel());
         keys.write_all(b"ls\r~.").expect("it has room");
-        read(terminal.as_fd(), &send, leave);
+        read(terminal.as_fd(), Vec::new(), &send, leave);
         assert_eq!(left.try_recv(), Ok(()));
     }
 

@@ -122,10 +122,11 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
         signal = signals.next() => return Ok(signalled(signal)),
     };
 
-    let raw = RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
+    let (raw, typed_ahead) =
+        RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
-    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), leave, Arc::clone(&typed_ctrl_c)));
+    let typing = tokio::spawn(keys::pass_on(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
     let sizing = tokio::spawn(keep_size(Arc::clone(&execution)));
     let end = tokio::select! {
         end = attend(&execution, (client, lease), false, (None, &mut relayed)) => end,
