@@ -6,6 +6,8 @@
 //!
 //! Never here: single deaths.
 
+mod failover;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};

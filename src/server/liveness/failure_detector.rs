@@ -128,6 +128,17 @@ impl FailureDetector {
         }
     }
 
+    /// Postpones all deadlines as if everything had last been heard of at `heard_at`, which may be in the future.
+    pub fn assume_heard_at(&mut self, heard_at: LogTime) {
+        let silent_at = heard_at + self.silent_after();
+        for record in self.sessions.values_mut() {
+            record.silent_at = record.silent_at.max(silent_at);
+        }
+        for record in self.waiters.values_mut() {
+            record.drop_at = record.drop_at.max(heard_at + limits::WAITER);
+        }
+    }
+
     /// Records a heartbeat. False where the session is not known.
     pub fn heartbeat(&mut self, now: LogTime, session: SessionId, replica: ReplicaId) -> bool {
         let silent_at = now + self.silent_after();
@@ -278,6 +289,16 @@ mod tests {
         let mut detector = detector(1);
         assert_eq!(detector.expire(LogTime(29_900)), Expired::default());
         assert_eq!(detector.expire(LogTime(30_000)).sessions, [SessionId(1)]);
+    }
+
+    #[test]
+    fn nothing_expires_while_the_former_leader_may_still_hear_of_it() {
+        let mut detector = FailureDetector::new(Millis::secs(1), Millis::secs(10));
+        detector.sync(LogTime(0), A, true, [SessionId(1)].into(), [WaiterId(1)].into());
+        detector.assume_heard_at(LogTime(60_000));
+        assert_eq!(detector.expire(LogTime(64_900)), Expired::default());
+        assert_eq!(detector.expire(LogTime(65_000)), Expired { sessions: vec![SessionId(1)], ..Expired::default() });
+        assert_eq!(detector.expire(LogTime(70_000)).waiters, [WaiterId(1)]);
     }
 
     #[test]

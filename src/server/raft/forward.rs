@@ -43,12 +43,14 @@ impl Node {
             let mut leadership = self.leadership();
             let replaced = async { leadership.wait_for(|now| now.leader.as_ref() != Some(&leader)).await.is_ok() };
             tokio::select! {
-                answer = tokio::time::timeout_at(deadline.into(), call) => return match answer {
+                answer = tokio::time::timeout_at(deadline.into(), call) => match answer {
                     Ok(Ok(response)) => {
                         let response = response.into_inner();
-                        Ok((Revision(response.revision), response.term))
+                        return Ok((Revision(response.revision), response.term));
                     }
-                    Ok(Err(_)) | Err(_) => Err(no_leader()),
+                    // The leader may have crashed. The next round waits for its successor.
+                    Ok(Err(_)) if self.inner.leader_link.suspects(leader.term) => {}
+                    Ok(Err(_)) | Err(_) => return Err(no_leader()),
                 },
                 replaced = replaced => if !replaced { return Err(ReadError::Stopping) },
             }
@@ -125,7 +127,8 @@ impl Node {
         answers.iter().flatten().filter(|status| works(status)).count() > voters.len() / 2
     }
 
-    async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
+    /// Asks another member for its status.
+    pub(super) async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
         let (mut client, caller) = self.reach(id)?;
         let (asked, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
         let answer = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
@@ -160,6 +163,7 @@ impl Node {
             host: self.inner.host.get().map(|probe| probe()),
             wall_unix_ms: wall_ms(),
             stalled_ms: self.inner.stalled_ms.load(Ordering::Relaxed),
+            lost_leader: self.inner.leader_link.report(),
         }
     }
 

@@ -13,6 +13,7 @@ pub mod bootstrap;
 pub mod clock;
 pub mod data_dir;
 mod driver;
+mod failover;
 mod forward;
 mod framing;
 pub mod introduction;

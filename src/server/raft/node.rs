@@ -23,6 +23,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::Raft;
 use super::batch::{Batcher, wall_ms};
 use super::clock::Clock;
+use super::failover::LeaderLink;
 use super::introduction::Introduction;
 use super::log::{LogHandle, Progress};
 use super::members::LogEnds;
@@ -82,6 +83,8 @@ pub(super) struct Inner {
     pub(super) stalled_ms: AtomicU64,
     /// What followers have answered.
     pub(super) answers: Arc<Answers>,
+    /// Tells a follower whether its leader may have crashed.
+    pub(super) leader_link: Arc<LeaderLink>,
     pub(super) parties: Arc<Parties>,
     pub(super) channels: Arc<Channels>,
     /// On their way to the leader.

@@ -23,7 +23,8 @@ use tonic::{Code, Status};
 
 use super::net::answer;
 use super::net::channel::MESSAGE_BYTES_MAX;
-use super::node::Node;
+use super::node::{Election, Node};
+use super::view::Leadership;
 
 /// How long a call waits for a leader to be known: a usual election.
 const ELECTION_PATIENCE: Duration = Duration::from_millis(1_500);
@@ -200,14 +201,44 @@ impl Node {
         answers
     }
 
-    /// Where the leader is; waits a moment for one to be known, so that an election costs its callers no retry.
+    /// Returns where the leader is. Waits a moment if none is known or the known one may have crashed, so that an election costs
+    /// its callers no retry.
     pub(super) async fn leader_location(&self, deadline: Instant) -> Option<LeaderLocation> {
         let mut leadership = self.leadership();
-        let me = self.replica_id();
-        let known = leadership.wait_for(|now| now.leads || now.leader.as_ref().is_some_and(|leader| leader.id != me));
+        let mut link = self.inner.leader_link.subscribe();
+        let is_usable =
+            |leader: &LeaderHint| leader.id != self.replica_id() && !self.inner.leader_link.suspects(leader.term);
+        let located = async {
+            loop {
+                let Leadership { leader, leads, .. } = leadership.borrow_and_update().clone();
+                if leads {
+                    return Some(LeaderLocation::Here);
+                }
+                if let Some(leader) = leader.filter(is_usable) {
+                    return Some(LeaderLocation::Elsewhere(leader));
+                }
+                tokio::select! {
+                    changed = leadership.changed() => changed.ok()?,
+                    changed = link.changed() => changed.ok()?,
+                }
+            }
+        };
         let patience = deadline.min(Instant::now() + ELECTION_PATIENCE);
-        let now = tokio::time::timeout_at(patience.into(), known).await.ok()?.ok()?;
-        if now.leads { Some(LeaderLocation::Here) } else { now.leader.clone().map(LeaderLocation::Elsewhere) }
+        tokio::time::timeout_at(patience.into(), located).await.ok()?
+    }
+
+    /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
+    /// commands to it, before the first entry of its term is applied.
+    pub(super) async fn await_first_entry(&self, deadline: Instant) {
+        if self.inner.clock.leads_in().is_some() {
+            return;
+        }
+        let Some(Election { term, .. }) = self.election() else { return };
+        let mut leadership = self.leadership();
+        let settled = leadership.wait_for(|now| now.leads || now.term > term);
+        let patience = deadline.min(Instant::now() + ELECTION_PATIENCE);
+        // If the time runs out, the command is refused as usual.
+        let _ = tokio::time::timeout_at(patience.into(), settled).await;
     }
 
     /// Hands `requests` to `leader`.

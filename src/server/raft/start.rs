@@ -49,7 +49,7 @@ use super::state::shared::{Mark, cluster_of};
 use super::types::ReplicaId;
 use super::view::{Leadership, RelaySink, Sink, StopReason};
 use super::wall_clocks::WallClocks;
-use super::{driver, read};
+use super::{driver, failover, read};
 use crate::failpoint;
 
 /// Time between two pings on a silent connection, which is dropped if it is dead.
@@ -174,6 +174,7 @@ impl Node {
         *slot.write() = Some(node.clone());
         server.keep();
         tokio::spawn(driver::run(node.clone()));
+        tokio::spawn(failover::run(node.clone(), settings.timing));
         tokio::spawn(addresses::search(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
         if let Some(members) = members {
@@ -293,6 +294,7 @@ async fn build(
         wall_clocks: WallClocks::new(identity.replica),
         stalled_ms: AtomicU64::new(0),
         answers,
+        leader_link: Arc::default(),
         parties,
         channels,
         proposals: Proposals::default(),

@@ -34,8 +34,10 @@ pub(super) fn deadline(timeout_ms: u64) -> Instant {
 /// Why nothing was proposed.
 pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Vec<Bytes>, Status> {
     let refused = |error: &dyn std::fmt::Display| Status::failed_precondition(error.to_string());
+    let deadline = deadline(proposal.timeout_ms);
+    node.await_first_entry(deadline).await;
     let term = node.vouch(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
-    let answers = node.propose_frame(term, &proposal.frame, deadline(proposal.timeout_ms)).await;
+    let answers = node.propose_frame(term, &proposal.frame, deadline).await;
     Ok(answers.map_err(|error| refused(&error))?.into_iter().map(answer::encode).collect())
 }
 

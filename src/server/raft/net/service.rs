@@ -30,6 +30,7 @@ use super::proposed::{self, deadline};
 use super::{frame, snapshot};
 use crate::failpoint;
 use crate::method::method;
+use crate::raft::failover::{LeaderLink, OpenStream};
 use crate::raft::introduction::Introduction;
 use crate::raft::node::{Node, Slot};
 use crate::raft::types::{TypeConfig, term_of};
@@ -251,6 +252,9 @@ struct AppendRequests {
     stopped: BoxFuture<'static, StopReason>,
     messages: Streaming<peer::AppendRequest>,
     first: bool,
+    leader_link: Arc<LeaderLink>,
+    /// Set by the first request, which names the leader's term.
+    open: Option<OpenStream>,
     received: Arc<Mutex<VecDeque<ReceivedMessage>>>,
     failed: Arc<Mutex<Option<Status>>>,
 }
@@ -258,7 +262,16 @@ struct AppendRequests {
 impl AppendRequests {
     fn new(node: &Node, messages: Streaming<peer::AppendRequest>) -> AppendRequests {
         let (parties, stopped) = (node.parties_handle(), node.stopped().boxed());
-        AppendRequests { parties, stopped, messages, first: true, received: Arc::default(), failed: Arc::default() }
+        AppendRequests {
+            parties,
+            stopped,
+            messages,
+            first: true,
+            leader_link: Arc::clone(&node.inner.leader_link),
+            open: None,
+            received: Arc::default(),
+            failed: Arc::default(),
+        }
     }
 
     fn into_stream(self) -> impl Stream<Item = AppendRequest> + Send + 'static {
@@ -289,6 +302,7 @@ impl AppendRequests {
             }
         };
         let request = without_later_commit(frame::take_append(message.body).map_err(garbled)?);
+        self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
         self.received.lock().push_back(ReceivedMessage {
             at: Instant::now(),
             quorum_age: Duration::from_millis(message.quorum_age_ms),

@@ -15,11 +15,12 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 use super::ports::Ports;
+use super::proxy::Proxy;
 use crate::raft::data_dir::DataDir;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::propose::{Committed, Proposed};
 use crate::raft::types::Member;
-use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink, StartError};
+use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink, StartError, Timing};
 
 /// Nothing here takes longer on a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
@@ -63,7 +64,7 @@ impl RelaySink for Recorder {
 pub(super) struct Cluster {
     root: PathBuf,
     /// Members, numbered from 1.
-    size: u64,
+    pub(super) size: u64,
     first_port: u16,
     /// All addresses are this much above the first ones.
     pub(super) moved_by: u16,
@@ -74,6 +75,10 @@ pub(super) struct Cluster {
     /// What was taken for this cluster alone.
     _own: Option<(TempDir, Ports)>,
     snapshot_threshold: u64,
+    /// The timeouts of replicas that are started from now on.
+    pub(super) timing: Timing,
+    /// The proxies through which the replicas reach each other. Without any, they connect directly.
+    pub(super) proxies: BTreeMap<u64, Proxy>,
     pub(super) nodes: BTreeMap<u64, Node>,
     pub(super) recorders: BTreeMap<u64, Arc<Recorder>>,
 }
@@ -99,6 +104,8 @@ impl Cluster {
             listed_by_name: false,
             _own: None,
             snapshot_threshold,
+            timing: Timing::default(),
+            proxies: BTreeMap::new(),
             nodes,
             recorders,
         }
@@ -123,6 +130,20 @@ impl Cluster {
         cluster
     }
 
+    /// Puts a proxy in front of each replica's peer port. Call this before the replicas start.
+    pub(super) async fn add_proxies(&mut self) {
+        for id in 1..=self.size {
+            let target = self.settings(id).peer_listen;
+            let address = SocketAddr::new(target.ip(), target.port() + AWAY);
+            self.proxies.insert(id, Proxy::start(address, target).await);
+        }
+    }
+
+    /// Returns the proxy in front of a replica.
+    pub(super) fn proxy(&mut self, id: u64) -> &mut Proxy {
+        self.proxies.get_mut(&id).expect("the cluster has proxies")
+    }
+
     pub(super) fn settings(&self, id: u64) -> NodeSettings {
         let address = |other: u64| {
             let by = if other == id && self.away == Some(id) { AWAY } else { self.moved_by };
@@ -130,7 +151,7 @@ impl Cluster {
         };
         let own = u16::try_from(id).unwrap();
         let listed = |other: u64| {
-            let address = address(other);
+            let address = self.proxies.get(&other).map_or_else(|| address(other), |proxy| proxy.address);
             if self.listed_by_name && other != id {
                 format!("localhost:{}", address.port())
             } else {
@@ -143,6 +164,10 @@ impl Cluster {
         settings.snapshot_threshold = self.snapshot_threshold;
         settings.log_keep = self.snapshot_threshold / 5;
         settings.disk_reserve_bytes = 1;
+        settings.timing = self.timing;
+        if let Some(proxy) = self.proxies.get(&id) {
+            settings.peer_advertise = proxy.address.to_string();
+        }
         settings
     }
 

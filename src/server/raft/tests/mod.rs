@@ -3,6 +3,7 @@
 mod cluster;
 #[cfg(debug_assertions)]
 mod crash;
+mod failover;
 mod founders;
 mod given_up;
 mod heartbeat;
@@ -11,6 +12,7 @@ pub(super) mod machine;
 mod moved;
 mod new_cluster;
 mod ports;
+mod proxy;
 mod renewals;
 mod replicas;
 mod snapshots;
