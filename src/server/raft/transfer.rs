@@ -73,7 +73,8 @@ impl Node {
             }
             tokio::time::sleep(limits::CHECK_EVERY).await;
         }
-        Ok(())
+        // It may have stopped since its last acknowledgement.
+        self.status_of(replica).await.map(drop).map_err(|_| TransferError::Silent(replica))
     }
 
     /// Whether a follower has answered this leader within its lease.

@@ -8,11 +8,11 @@ use remuda_registry::{Command, LogTime, Outcome, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, PATIENCE, commit, eventually, propose};
-use crate::raft::ReadError;
 use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::folder::Folder;
 use crate::raft::types::Membership;
+use crate::raft::{ReadError, TransferError};
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -153,6 +153,16 @@ async fn leadership_is_handed_over_on_request_and_on_shutdown() {
     let next = cluster.leader().await;
     assert_ne!(next, to);
     commit(&cluster.nodes[&next], Command::Tick).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_not_transferred_to_a_replica_that_has_just_stopped() {
+    let mut cluster = Cluster::started(10_000).await;
+    let leader = cluster.nodes[&cluster.leader().await].clone();
+    let stopped = cluster.follower().await;
+    cluster.nodes.remove(&stopped).unwrap().shutdown().await;
+    let transferred = leader.transfer_leader(Some(ReplicaId(stopped)), soon()).await;
+    assert_eq!(transferred, Err(TransferError::Silent(stopped)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
