@@ -88,7 +88,16 @@ impl Cli {
 impl Cluster {
     /// Starts the cluster with its data in `data` and these variables, and waits for `ready`.
     pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
-        let remuda = beside_me("remuda")?;
+        Self::start_executable(beside_me("remuda")?, data, workers, variables)
+    }
+
+    /// Starts the cluster like [`Cluster::start`], from the given `remuda` executable.
+    pub(crate) fn start_executable(
+        remuda: PathBuf,
+        data: &Path,
+        workers: u32,
+        variables: &[(&str, &str)],
+    ) -> Result<Self> {
         let began = Instant::now();
         let mut dev = Command::new(&remuda)
             .args(["dev", "--replicas", "3", "--base-port", "0", "--workers", &workers.to_string(), "--data-dir"])

@@ -6,16 +6,17 @@
 //!
 //! Never here: a figure taken from a mock, or from the servers' own word.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use procfs::CurrentSI as _;
-use remuda_client::{Acquire, Client, JobId};
+use remuda_client::Client;
 use tokio::runtime::Runtime;
 
-use crate::answers::{PoolStats, Replica, Worker, list, one};
-use crate::cluster::{Cluster, wait_for};
+use crate::answers::{PoolStats, one};
+use crate::cluster::{Cluster, beside_me};
+use crate::failover::{self, Fault};
 use crate::{load, logs, rest};
 
 /// Returns measured; p99 then rests on ten of them.
@@ -26,10 +27,6 @@ const BLOCK: usize = 50;
 pub(crate) const KILLS: usize = 100;
 /// Workers, as in the demonstration.
 const WORKERS: u32 = 4;
-/// For a replica that was killed to be started again and to catch up.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// For any single acquire or return here; far above what is measured.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Where everything lies: beside the executable, not where temporary files do. Jobs have a /tmp of their own, into which an
 /// agent that lives there is led anew for each; none does on a host of a pool.
@@ -50,9 +47,14 @@ mod limits {
 
 /// A cluster in this folder, and a client of it with the runtime that it lives in.
 pub(crate) fn begin(folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
+    begin_with(beside_me("remuda")?, folder, workers)
+}
+
+/// Starts a cluster like [`begin`], from the given `remuda` executable.
+pub(crate) fn begin_with(remuda: PathBuf, folder: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
     let data = folder.join("data");
     std::fs::create_dir_all(&data)?;
-    let cluster = Cluster::start(&data, workers, &[])?;
+    let cluster = Cluster::start_executable(remuda, &data, workers, &[])?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let client = {
         let _entered = runtime.enter();
@@ -70,8 +72,9 @@ pub(crate) fn measure(kills: usize) -> Result<bool> {
     let stats: PoolStats = one(&cluster.cli.ask(&["pool", "stats", "default"])?, "stats")?;
     let mut gaps = Vec::new();
     for _ in 0..kills {
-        gaps.push(runtime.block_on(gap(&cluster, &client))?);
-        settle(&cluster)?;
+        let leader = failover::leader_process(&cluster)?;
+        gaps.push(runtime.block_on(failover::acquire_after(Fault::Crash, leader, &client))?);
+        failover::settle(&cluster)?;
     }
     let (mut hand_overs, failed) = runtime.block_on(load::hand_overs(&cluster, &client))?;
     let rest = rest::watch(&cluster, temp.path())?;
@@ -153,31 +156,6 @@ async fn returns(client: &Client) -> Result<Returns> {
     Ok(Returns(blocks))
 }
 
-/// Kills the leader and acquires at once; the time until that succeeds. The worker is returned.
-async fn gap(cluster: &Cluster, client: &Client) -> Result<Duration> {
-    let leader = cluster.leader(SETTLED_WITHIN)?;
-    let pid = i32::try_from(cluster.replica(&leader)?.pid).ok().and_then(rustix::process::Pid::from_raw);
-    rustix::process::kill_process(pid.context("a pid is positive")?, rustix::process::Signal::KILL)?;
-    let began = Instant::now();
-    let job: JobId = format!("after-{leader}").parse()?;
-    let lease = client.acquire(&Acquire::new("pools/default", job).wait(PATIENCE)).await?;
-    let took = began.elapsed();
-    client.return_worker_to_pool(lease.worker(), lease.job()).await?;
-    Ok(took)
-}
-
-/// Waits until all replicas agree and all workers are Available again.
-fn settle(cluster: &Cluster) -> Result<()> {
-    wait_for("the cluster to settle", SETTLED_WITHIN, || {
-        let replicas: Vec<Replica> = list(&cluster.cli.ask(&["cluster", "status"])?, "replicas")?;
-        let workers: Vec<Worker> = list(&cluster.cli.ask(&["worker", "list"])?, "workers")?;
-        let agree = replicas.windows(2).all(|r| r[0].applied == r[1].applied && r[0].digest == r[1].digest);
-        let roles = replicas.iter().filter(|r| matches!(r.role.as_str(), "LEADER" | "FOLLOWER")).count();
-        let free = workers.iter().filter(|w| w.state == "STATE_AVAILABLE").count();
-        Ok((agree && roles == 3 && free == WORKERS as usize).then_some(()))
-    })
-}
-
 /// What of the processors' time another machine on the same hardware took, so far, and all time, both in ticks.
 fn stolen() -> Result<(u64, u64)> {
     let total = procfs::KernelStats::current()?.total;
@@ -236,6 +214,6 @@ pub(crate) fn spread(times: &mut [Duration]) -> String {
 }
 
 /// The machine's cores.
-fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

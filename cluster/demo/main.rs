@@ -18,6 +18,7 @@
 mod answers;
 mod cluster;
 mod cost;
+mod failover;
 mod figures;
 mod jobs;
 mod load;
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         [] => story::run(),
         ["figures"] => figures::measure(figures::KILLS),
         ["figures", "--kills", kills] => kills.parse::<usize>().map_err(anyhow::Error::from).and_then(figures::measure),
+        ["failover", options @ ..] => failover::measure(options),
         ["operate", earlier] => operate::run(earlier),
         ["returns"] => figures::measure_returns(),
         ["cost"] => cost::measure(),
@@ -54,7 +56,7 @@ fn main() -> ExitCode {
         ["logs"] => logs::measure(),
         other => {
             eprintln!(
-                "usage: remuda-demo [figures [--kills NUMBER]|operate FOLDER|returns|cost|load|rest|logs], not {:?}",
+                "usage: remuda-demo [figures [--kills NUMBER]|failover [OPTIONS]|operate FOLDER|returns|cost|load|rest|logs], not {:?}",
                 other.join(" ")
             );
             return ExitCode::from(2);
