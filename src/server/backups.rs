@@ -14,11 +14,13 @@
 //!
 //! Never here: copying them elsewhere; the format (`raft/state/archive.rs`).
 
+mod mount;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
@@ -88,8 +90,8 @@ impl Backups {
     pub fn new(node: &Node, settings: &ServerConfig) -> Option<Arc<Self>> {
         let path = settings.backup.dir.clone()?;
         let (keep, reserve) = (settings.backup.keep, settings.storage.disk_reserve_bytes);
-        let (writer, disk) = (settings.peer_endpoint().replace(':', "-"), Arc::default());
-        let folder = BackupFolder { path, writer, keep, reserve, disk };
+        let writer = settings.peer_endpoint().replace(':', "-");
+        let folder = BackupFolder { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
         let standing = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
         Some(Arc::new(Self {
             node: node.clone(),
@@ -168,7 +170,11 @@ impl Backups {
 
     async fn newest(&self) -> io::Result<Option<Written>> {
         let (folder, cluster) = (self.folder.clone(), self.node.cluster_id());
-        let found = tokio::task::spawn_blocking(move || folder.written(&cluster, FINISHED));
+        let found = tokio::task::spawn_blocking(move || {
+            // This records the mount at startup, although the next backup may not be due for a long time.
+            mount::check(&folder.path, &folder.data_dir)?;
+            folder.written(&cluster, FINISHED)
+        });
         Ok(found.await.map_err(io::Error::other)??.pop())
     }
 
@@ -205,8 +211,8 @@ struct BackupFolder {
     keep: usize,
     /// Free bytes that must be left: the folder may be on the disk of the replica's data.
     reserve: u64,
-    /// On which disk it was at first.
-    disk: Arc<OnceLock<u64>>,
+    /// The replica's data directory, which records the mount that the backups belong on.
+    data_dir: PathBuf,
 }
 
 /// A file that this replica has written. Those with the later state are greater.
@@ -257,7 +263,7 @@ impl BackupFolder {
         let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
         // A crash may have left one.
         self.written(cluster, PARTIAL)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
-        self.check_mount(snapshot.path())?;
+        mount::check(&self.path, &self.data_dir)?;
         self.check_room(snapshot)?;
         let name = format!("{BEGIN}{}-{revision:012}-{}", short(cluster), self.writer);
         let (path, partial) = (self.path.join(format!("{name}{FINISHED}")), self.path.join(format!("{name}{PARTIAL}")));
@@ -274,16 +280,6 @@ impl BackupFolder {
         let too_many = all.len().saturating_sub(self.keep);
         all.iter().take(too_many).try_for_each(|old| fs::remove_file(&old.path))?;
         Ok(path)
-    }
-
-    /// Fails where the folder is on the disk of the replica's data, and was on another one before: its mount is away.
-    fn check_mount(&self, data: &Path) -> io::Result<()> {
-        let (disk, of_data) = (fs::metadata(&self.path)?.dev(), fs::metadata(data)?.dev());
-        let at_first = *self.disk.get_or_init(|| disk);
-        if disk == at_first || disk != of_data {
-            return Ok(());
-        }
-        Err(io::Error::other("nothing is mounted there any more, and a backup beside the data would be lost with it"))
     }
 
     /// Fails where less than the reserve would be left.
@@ -321,7 +317,7 @@ mod tests {
 
     /// A folder for the backups of the replica at `r:1`.
     fn folder(path: &Path) -> BackupFolder {
-        BackupFolder { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, disk: Arc::default() }
+        BackupFolder { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
     }
 
     /// The state of a cluster at a revision.
@@ -407,17 +403,25 @@ mod tests {
     }
 
     #[test]
-    fn no_backup_takes_the_place_of_a_mount_that_is_away() {
+    fn no_backup_takes_the_place_of_a_missing_mount_even_after_a_restart() {
         let (state, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
         let (mount, left) = (state.path().join("mount"), state.path().join("left"));
         fs::create_dir(&left).unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), &mount).unwrap();
-        let folder = folder(&mount);
-        folder.write(&snapshot(state.path(), CLUSTER, 1), UNIX_EPOCH).unwrap();
+        let data = tempfile::tempdir().unwrap();
+        // Each call stands for a new process.
+        let started = || BackupFolder { data_dir: data.path().to_owned(), ..folder(&mount) };
+        started().write(&snapshot(state.path(), CLUSTER, 1), UNIX_EPOCH).unwrap();
         fs::remove_file(&mount).unwrap();
         std::os::unix::fs::symlink(&left, &mount).unwrap();
-        let error = folder.write(&snapshot(state.path(), CLUSTER, 2), UNIX_EPOCH).unwrap_err();
+        let error = started().write(&snapshot(state.path(), CLUSTER, 2), UNIX_EPOCH).unwrap_err();
         assert!(error.to_string().contains("mounted") && names(&left).is_empty(), "{error}");
+
+        // The error tells an operator who has removed the mount on purpose which file to delete.
+        let record = data.path().join("backup-mount");
+        assert!(error.to_string().contains(record.to_str().unwrap()), "{error}");
+        fs::remove_file(record).unwrap();
+        started().write(&snapshot(state.path(), CLUSTER, 2), UNIX_EPOCH).unwrap();
     }
 
     #[test]
