@@ -50,15 +50,16 @@ impl Transport {
     /// The certificates cannot be used.
     pub fn open(config: &ServerConfig) -> Result<Self, TlsError> {
         let Some(files) = config.tls.replica() else { return Ok(Self::default()) };
-        let (cert, key) = config.tls.for_clients().unwrap_or((files.cert.as_path(), files.key.as_path()));
-        let moves = config.insecure;
-        let operators = if config.protects_admin() {
-            Door::with_files(cert, key, Protocol::Http)?.or_plain(moves)
-        } else {
-            Door::default()
+        let public_port = |protocol| match config.tls.for_clients() {
+            // A certificate for clients alone may come from a CA that the replica does not know.
+            Some((cert, key)) if cert != files.cert => Door::with_files(cert, key, protocol),
+            Some(_) | None => Door::with_replica_files(&files, protocol),
         };
+        let moves = config.insecure;
+        let operators =
+            if config.protects_admin() { public_port(Protocol::Http)?.or_plain(moves) } else { Door::default() };
         Ok(Self {
-            clients: Door::with_files(cert, key, Protocol::Grpc)?.or_plain(moves),
+            clients: public_port(Protocol::Grpc)?.or_plain(moves),
             operators,
             peers: Door::for_replicas(&files)?.or_plain(moves),
             dialer: Some(Dialer::to_replicas(&files, moves)?),
@@ -207,6 +208,33 @@ mod tests {
 
         fs::copy(path("new.key"), path("own.key")).unwrap();
         until(&transport, |transport| transport.problem().is_none() && transport.expires_ms() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn a_certificate_of_another_ca_is_served_only_once_that_ca_is_trusted() {
+        let directory = tempfile::tempdir().unwrap();
+        let old_ca = make::ca(Validity::days(999)).unwrap();
+        let new_ca = make::ca(Validity::days(999)).unwrap();
+        write(directory.path(), "ca", &old_ca);
+        write(directory.path(), "own", &signed(&old_ca, 600));
+        let transport = open(directory.path(), &[]);
+        let old = transport.peers.shown();
+
+        write(directory.path(), "own", &signed(&new_ca, 600));
+        let has_reloaded = |door: &&Door| door.refused().is_some() || door.shown() != old;
+        until(&transport, |transport| [&transport.peers, &transport.clients].iter().all(has_reloaded)).await;
+        assert!(transport.clients.shown() == old && transport.peers.shown() == old, "the new certificate is served");
+        let problem = transport.problem().unwrap();
+        assert!(problem.contains("own.pem: its certificate is not signed by a CA that is trusted here"), "{problem}");
+
+        // A planned rotation trusts both CAs for a while, and then only the new one.
+        fs::write(directory.path().join("ca.pem"), format!("{}{}", old_ca.cert, new_ca.cert)).unwrap();
+        until(&transport, |transport| transport.problem().is_none()).await;
+        let new = transport.peers.shown();
+        assert!(new != old && transport.clients.shown() == new);
+        write(directory.path(), "ca", &new_ca);
+        until(&transport, |transport| transport.peers.trusted().len() == 1 && transport.problem().is_none()).await;
+        assert!(transport.clients.shown() == new);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, RootCertStore};
 use sha2::{Digest as _, Sha256};
@@ -169,7 +169,13 @@ impl ReplicaFiles {
                 _ => cert.bad(why),
             });
         }
-        Ok((identity, roots))
+        // A replica presents the same certificate as a client when it calls the others.
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
+        let verifier = verifier.map_err(|error| ca.bad(error))?;
+        match verifier.verify_client_cert(&identity.cert[0], &identity.cert[1..], UnixTime::now()) {
+            Err(error) if words::of_time(&error).is_none() => Err(cert.bad(words::of_handshake(&error))),
+            Ok(_) | Err(_) => Ok((identity, roots)),
+        }
     }
 }
 

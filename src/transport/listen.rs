@@ -19,7 +19,7 @@ use std::time::Instant;
 use futures_util::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -126,6 +126,20 @@ impl Door {
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
+    /// Serves a replica's own certificate to everybody. Changed files are used only if the peer port would use them too, so a
+    /// certificate that the replica's CA has not signed never reaches clients.
+    ///
+    /// # Errors
+    /// The files cannot be used.
+    pub fn with_replica_files(files: &ReplicaFiles, protocol: Protocol) -> Result<Self, TlsError> {
+        let name = files.server_name()?;
+        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
+            let (identity, _) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
+            Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
+        })?;
+        Ok(Self { tls: Some(files), ..Self::default() })
+    }
+
     /// For those who know the fingerprint of this certificate. `text` has it and its key as PEM, and `name` is for errors.
     ///
     /// # Errors
@@ -146,14 +160,6 @@ impl Door {
             let (identity, roots) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
             let verifier = verifier.map_err(|error| contents[2].bad(error))?;
-            // The same certificate is shown in calls to the others.
-            let (own, between) = identity.cert.split_first().expect("there is a certificate to the key");
-            match verifier.verify_client_cert(own, between, UnixTime::now()) {
-                Err(error) if words::of_time(&error).is_none() => {
-                    return Err(contents[0].bad(words::of_handshake(&error)));
-                }
-                Ok(_) | Err(_) => {}
-            }
             let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_client_cert_verifier(verifier);
             let chain = identity.cert.clone();

@@ -75,7 +75,7 @@ async fn serve(door: Door) -> Uri {
     serve_at("127.0.0.1:0", door).await
 }
 
-/// A port that greets whoever it takes. It ends with the test's runtime.
+/// Serves a port that greets each client and then echoes what it sends. It ends with the test's runtime.
 async fn serve_at(address: &str, door: Door) -> Uri {
     let listener = TcpListener::bind(address).await.unwrap();
     let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
@@ -86,8 +86,9 @@ async fn serve_at(address: &str, door: Door) -> Uri {
             tokio::spawn(async move {
                 connection.write_all(b"hi").await.unwrap();
                 connection.flush().await.unwrap();
-                // Until the client goes.
-                let _ = connection.read_to_end(&mut Vec::new()).await;
+                let (mut reader, mut writer) = tokio::io::split(connection);
+                // This ends, with or without an error, when the client disconnects.
+                let _ = tokio::io::copy(&mut reader, &mut writer).await;
             });
         }
     });
@@ -101,6 +102,14 @@ async fn greeted(dialer: &Dialer, uri: &Uri) -> Result<Connection, String> {
     connection.read_exact(&mut greeting).await.map_err(|error| error.to_string())?;
     assert_eq!(&greeting, b"hi");
     Ok(connection)
+}
+
+/// Checks that the server still responds on this connection. A write alone also succeeds after the server has closed it.
+async fn assert_open(connection: &mut Connection) {
+    connection.write_all(b"?").await.unwrap();
+    connection.flush().await.unwrap();
+    let echo = tokio::time::timeout(LONG, connection.read_u8()).await.expect("the server responds in time");
+    assert_eq!(echo.expect("the connection is still open"), b'?');
 }
 
 fn fails(result: Result<Connection, String>, words: &str) {
@@ -162,6 +171,9 @@ async fn what_other_programs_leave_out_of_certificates_is_named() {
     assert!(refused.contains("it has the certificate of a server, and none of a CA"), "{refused}");
     other_made(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
     let refused = Door::for_replicas(&ours.files("server")).unwrap_err().to_string();
+    assert!(refused.contains("is not for client authentication"), "{refused}");
+    // Otherwise a reload would use it for calls to the other replicas, which refuse it.
+    let refused = Dialer::to_replicas(&ours.files("server"), false).unwrap_err().to_string();
     assert!(refused.contains("is not for client authentication"), "{refused}");
 }
 
@@ -324,8 +336,7 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
     // One for later.
     ours.replica("r", &[], REPLICA_NAME, Validity { from: now + DAYS, until: now + DAYS * 2 });
     keeps_connecting(&client, &uri).await;
-    before.write_all(b"still there").await.unwrap();
-    before.flush().await.unwrap();
+    assert_open(&mut before).await;
 }
 
 #[tokio::test]
@@ -355,8 +366,7 @@ async fn a_ca_that_is_taken_back_ends_its_connections_and_one_that_is_added_does
     fs::write(new.path("ca.pem"), &both).unwrap();
     let dialer = Dialer::to_replicas(&new.files("b"), false).unwrap();
     let _second = soon(async || greeted(&dialer, &uri).await.ok()).await;
-    let ended = tokio::time::timeout(Duration::from_millis(300), first.read_u8()).await;
-    assert!(ended.is_err(), "the first connection goes on");
+    assert_open(&mut first).await;
 
     for end in ["pem", "key"] {
         fs::copy(new.path(&format!("b.{end}")), old.path(&format!("a.{end}"))).unwrap();

@@ -85,6 +85,7 @@ fn certificates_and_keys_of_other_programs_work_or_hear_what_makes_them_work() -
 fn a_secure_cluster_says_what_is_in_use_and_who_is_wrong() -> Result<()> {
     let machine = Machine::with_dev(&["--secure", "--workers", "1"])?;
     a_new_certificate_without_its_key_is_not_taken_for_the_one_in_use(&machine).context("a new certificate")?;
+    a_certificate_of_another_ca_is_not_served(&machine).context("another CA")?;
     whoever_speaks_http_to_a_port_with_tls_hears_so(&machine).context("plain text")?;
     an_admin_cannot_lock_everybody_out(&machine).context("accounts")
 }
@@ -100,8 +101,23 @@ fn a_new_certificate_without_its_key_is_not_taken_for_the_one_in_use(machine: &M
     until("the new certificate to be in use", || Ok(!status()?.contains("CERTIFICATE_EXPIRES")))
 }
 
+fn a_certificate_of_another_ca_is_not_served(machine: &Machine) -> Result<()> {
+    let install = |from: &str| {
+        machine.ok(&format!("for end in pem key; do cp {from}/localhost.$end dev/certs/replica.$end; done"))
+    };
+    machine.ok("remuda cert ca --dir other && remuda cert replica localhost --dir other")?;
+    install("other")?;
+    let status = || machine.ok(&format!("{SECURE}; remuda cluster status --check"));
+    until("the refused certificate to be named", || {
+        Ok(status()?.contains("replica.pem: its certificate is not signed"))
+    })?;
+    install("dev/certs")?;
+    until("the warning to end", || Ok(!status()?.contains("CERTIFICATE_EXPIRES")))
+}
+
 fn whoever_speaks_http_to_a_port_with_tls_hears_so(machine: &Machine) -> Result<()> {
     if !machine.types("command -v curl")?.status.success() {
+        ensure!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps check` installs it");
         eprintln!("skipped: there is no curl");
         return Ok(());
     }

@@ -332,8 +332,8 @@ fn certificates(facts: &ClusterFacts) -> Finding {
         "Make a new one with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` says which it is. If the CA \
          ends, too, replace that first"
     } else {
-        "Copy the certificate and its key again, readable for the replica's user, or set its clock. No restart is needed, and \
-         changed files that cannot be used would end it"
+        "Copy a certificate that a CA in `tls.ca` has signed and its key, readable for the replica's user, or set its clock. No \
+         restart is needed, and a restart with unusable files would fail"
     };
     if !urgent.is_empty() {
         problems.insert(0, format!("{}: a certificate has expired, or does so within a week", name(&urgent)));
