@@ -80,6 +80,7 @@ async fn jobs_are_kept_in_the_strongest_that_there_is_and_less_on_request() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ordinary_user_has_namespaces_where_it_may_make_them_and_no_other_users() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
+        ensure!(std::env::var_os("CI").is_none(), "CI must run this test as root");
         eprintln!("skipped: only root can become another user");
         return Ok(());
     }

@@ -90,13 +90,19 @@ fn may_mount() -> bool {
     may
 }
 
+/// Skips a test that this machine cannot run. In CI that is an error.
+fn skip<T>(reason: &str) -> Result<Option<T>> {
+    ensure!(std::env::var_os("CI").is_none(), "this test may not be skipped in CI: {reason}");
+    eprintln!("skipped: {reason}");
+    Ok(None)
+}
+
 /// A disk in a file, with a file system of this kind, until it is dropped. None: this machine has no such thing.
 fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
     /// Room for a cluster above the reserve below which replicas give no leases.
     const ROOM: u64 = 900 << 20;
     if !Path::new("/dev/loop-control").exists() {
-        eprintln!("skipped: this machine has no loop devices");
-        return Ok(None);
+        return skip("this machine has no loop devices");
     }
     let folder = tempfile::tempdir()?;
     let (file, point) = (folder.path().join("disk"), folder.path().join("point"));
@@ -108,14 +114,11 @@ fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
         Ok(())
     };
     if let Err(error) = run(&format!("mkfs.{kind}"), &["-q"]) {
-        ensure!(std::env::var_os("CI").is_none(), "CI has the tools of {kind}: {error:#}");
-        eprintln!("skipped: {error:#}");
-        return Ok(None);
+        return skip(&format!("{error:#}"));
     }
     let mounted = Command::new("mount").args(["-o", "loop", "-t", kind]).args([&file, &point]).output()?;
     if !mounted.status.success() {
-        eprintln!("skipped: {}", String::from_utf8_lossy(&mounted.stderr));
-        return Ok(None);
+        return skip(&format!("cannot mount {kind}: {}", String::from_utf8_lossy(&mounted.stderr)));
     }
     Ok(Some((folder, Mounted(point))))
 }
