@@ -179,10 +179,11 @@ impl Driver {
         let cluster = self.node.cluster_id();
         if *metrics.membership_config != self.membership || cluster != self.node.parties().cluster() {
             self.membership = (*metrics.membership_config).clone();
-            if self.membership.get_joint_config().len() > 1 {
-                failpoint::hit("members.joint");
-            }
             self.node.parties().learn(cluster, self.membership.membership().clone());
+        }
+        // Before the joint membership is committed, a crash could lose it and leave no change to finish.
+        if metrics.committed_membership_config.get_joint_config().len() > 1 {
+            failpoint::hit("members.joint");
         }
         let elected = self.node.election();
         match elected {
