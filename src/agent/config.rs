@@ -139,7 +139,7 @@ remuda_daemon::settings! {
         /// is dropped.
         job_output_bytes: u64 = OUTPUT, Unset::Default("67108864");
         /// How long commands and output of ended jobs are kept for `remuda logs`; 0 keeps none. Together they take at
-        /// most 16 times `job_output_bytes`.
+        /// most 16 times `job_output_bytes`, including the results of detached jobs.
         keep_output_seconds: u64 = KEPT, Unset::Default("86400");
         /// `auto` runs each job in a cgroup of its own where the host allows it, `off` never does.
         cgroup: CgroupMode = CGROUP, Unset::Default("auto");

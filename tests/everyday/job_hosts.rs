@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use crate::machine::Machine;
+use crate::root_hosts::RootHost;
 
 /// `up SETTING..` starts an agent that keeps 64 KiB of each stream, and so 1 MiB in all; `down` kills it.
 const HOST: &str = r#"up() {
@@ -61,6 +62,15 @@ fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
             "unread\n60000\n60000\n60000\n",
         ),
         (
+            "unread jobs count against the bound",
+            "up; for n in 1 2 3; do
+                remuda run -d --wait 20s --job unread-$n --fetch data -- sh -c 'head -c 400000 /dev/urandom > data' > /dev/null
+            done
+            when 'remuda jobs unread-3 | grep \"was clean\"'; when '[ $(du -sk ~/agent/jobs | cut -f 1) -le 1100 ]'
+            for n in 1 2 3; do remuda fetch unread-$n 2>&1 | grep -o '^data\\|OUTPUT_NOT_KEPT'; rm -f data; done",
+            "OUTPUT_NOT_KEPT\ndata\ndata\n",
+        ),
+        (
             "results that are too large",
             "up; remuda run -d --fetch large -- sh -c 'head -c 4000000 /dev/urandom > large' > /dev/null; remuda fetch; ls",
             "error: the results had {}, more than their host keeps: 8 times job_output_bytes\nREADME\n",
@@ -78,4 +88,24 @@ fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
             "hello\nerror: this host keeps no output of ended jobs{}\n",
         ),
     ])
+}
+
+#[test]
+fn unread_output_is_deleted_before_a_worker_runs_out_of_disk() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    // The pool wants 10 of the disk's 20 MB free, which leaves room for two of these jobs.
+    let lines = r#"mkdir ~/disk; mount -t tmpfs -o size=20m,mode=755 disk ~/disk
+        remuda dev --data-dir ~/dev --base-port 0 --replicas 1 --workers 0 > ~/ready 2> ~/dev.log &
+        trap 'kill $(jobs -p); wait' EXIT; when 'grep ready ~/ready'; export REMUDA_ENDPOINTS=$(head -n 1 ~/ready)
+        remuda pool update default --set health.disk_free_bytes=10000000 > /dev/null
+        printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" "state_dir = '$HOME/disk/agent'" "listen = '127.0.0.1:0'" 'drain = true' \
+            '[[workers]]' "pool = 'default'" "name = 'w-1'" > ~/agent.toml
+        remuda agent --config ~/agent.toml > ~/agent.log 2>&1 &
+        cleaned() { when "remuda jobs $1 | grep -E 'was clean|DISK_LOW' || fact about | grep DISK_LOW"; fact about | grep -o DISK_LOW; }
+        for n in 1 2 3; do remuda run -d --wait 20s --job unread-$n -- head -c 4000000 /dev/zero > /dev/null; cleaned unread-$n; done
+        remuda logs unread-1 2> /dev/null | wc -c
+        head -c 11000000 /dev/zero > ~/disk/other; remuda run --wait 1s -- true > /dev/null 2>&1; when 'fact about | grep DISK_LOW'
+        for n in 2 3; do remuda logs unread-$n | wc -c; done"#;
+    // Deleting the other two would not make up for a file that is not the agent's, so they stay.
+    host.shows_apart(lines, "0\n4000000\n4000000\n")
 }

@@ -22,6 +22,7 @@ use super::files::names;
 use super::walk::{Walker, is_low};
 use crate::folders::aside;
 use crate::host::Host;
+use crate::host::archive::DiskSpace;
 use crate::os::open;
 use crate::processes::{Control, StepError, log_and_continue};
 use crate::roots;
@@ -37,7 +38,7 @@ pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop
     while !stop.is_cancelled() {
         let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
         let deleted = tokio::task::spawn_blocking(move || {
-            host.archive().trim(|| Ok(false))?;
+            host.archive().trim(|| Ok(DiskSpace::Enough))?;
             delete(&host, &control, Walker::resting)?;
             // Only now has the last root let go of its template.
             if roots::discard_unused(&host)? { delete(&host, &control, Walker::resting) } else { Ok(()) }
@@ -77,13 +78,19 @@ impl FreeDisk {
 
     /// Whether less than so many times that is free.
     fn lacks(self, times: u64, folder: impl AsFd) -> bool {
+        self.lacks_after_freeing((0, 0), times, folder)
+    }
+
+    /// Like [`Self::lacks`], assuming that this many bytes and inodes are freed first.
+    fn lacks_after_freeing(self, (bytes, inodes): (u64, u64), times: u64, folder: impl AsFd) -> bool {
         let below = |free: u64, all: u64, permille: u64| {
             u128::from(free / times) * 1000 < u128::from(all) * u128::from(permille)
         };
         rustix::fs::fstatvfs(folder).is_ok_and(|disk| {
-            disk.f_bavail.saturating_mul(disk.f_frsize) / times < self.bytes
-                || below(disk.f_bavail, disk.f_blocks, self.permille)
-                || below(disk.f_favail, disk.f_files, self.inodes_permille)
+            let free_blocks = disk.f_bavail.saturating_add(bytes / disk.f_frsize.max(1));
+            free_blocks.saturating_mul(disk.f_frsize) / times < self.bytes
+                || below(free_blocks, disk.f_blocks, self.permille)
+                || below(disk.f_favail.saturating_add(inodes), disk.f_files, self.inodes_permille)
         })
     }
 }
@@ -104,11 +111,20 @@ pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Resu
         }
         Ok(is_short())
     };
+    let disk_space = || {
+        if !stays_short()? {
+            return Ok(DiskSpace::Enough);
+        }
+        // Unread results cannot be made again, so they are given up only if that keeps the workers in service.
+        let archive_is_the_cause =
+            least.lacks(1, &state) && !least.lacks_after_freeing(host.archive().usage(), 1, &state);
+        Ok(if archive_is_the_cause { DiskSpace::Critical } else { DiskSpace::Low })
+    };
     let deleted = delete(host, control, |walker| walker).and_then(|()| {
         wait_for_btrfs(&state, least, control)?;
         if stays_short()? {
             caches::make_room(host, control, stays_short)?;
-            host.archive().trim(stays_short)?;
+            host.archive().trim(disk_space)?;
             stays_short()?;
         }
         Ok(())

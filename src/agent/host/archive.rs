@@ -8,10 +8,10 @@
 //! ```
 //!
 //! Where there is too much the oldest go first, but those that failed after the others, as long as they take up less than half.
+//! Unread jobs count against the same bounds, and are deleted only when no other job is left.
 //!
 //! Invariants
 //! * Only the agent's user can enter it, and nothing is kept where jobs could.
-//! * What is unread goes by its age alone.
 //!
 //! Never here: what is in a job's folder; see `supervisor::commands`.
 
@@ -49,6 +49,17 @@ pub(crate) struct Weight {
 struct Kept {
     weight: Weight,
     unread: bool,
+}
+
+/// How much free space the archive's disk has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskSpace {
+    /// Only the archive's own bounds apply.
+    Enough,
+    /// The next job may run out of space. Jobs that are not waiting to be read are deleted.
+    Low,
+    /// Workers would be taken out of service. Unread jobs are deleted as well.
+    Critical,
 }
 
 /// The ended jobs of a host.
@@ -106,14 +117,17 @@ impl Archive {
     }
 
     /// Deletes what is too old or too much, and further jobs for as long as the disk is short.
-    pub(crate) fn trim(&self, is_short: impl Fn() -> io::Result<bool>) -> io::Result<()> {
+    pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpace>) -> io::Result<()> {
         let oldest = now().saturating_sub(self.age.as_secs());
         loop {
-            let is_short = is_short()?;
+            let space = disk_space()?;
             let mut index = self.index();
-            let Some(epoch) = next_to_go(&index, oldest, (self.bytes, JOBS), is_short) else { return Ok(()) };
-            index.remove(&epoch);
+            let Some(epoch) = next_to_go(&index, oldest, (self.bytes, JOBS), space) else { return Ok(()) };
+            let removed = index.remove(&epoch);
             drop(index);
+            if removed.is_some_and(|kept| kept.unread && kept.weight.ended > oldest) {
+                tracing::warn!(epoch, ?space, "deleting the unread output and results of a detached job to make room");
+            }
             match fs::remove_dir_all(self.folder_of(epoch)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(epoch, %error, "cannot delete the output of a job; will try again after a restart");
@@ -145,17 +159,22 @@ pub(crate) fn now() -> u64 {
 }
 
 /// The job to delete next, if any: one that ended at `oldest` or before, or one beyond so many bytes and jobs.
-fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usize), is_short: bool) -> Option<u64> {
+fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usize), space: DiskSpace) -> Option<u64> {
     if let Some((epoch, _)) = index.iter().find(|(_, kept)| kept.weight.ended <= oldest) {
         return Some(*epoch);
     }
-    let read = |failed| index.iter().filter(move |(_, kept)| !kept.unread && kept.weight.failed == failed);
-    let sum = |failed| read(failed).fold((0, 0), |sum, (_, kept)| (sum.0 + kept.weight.bytes, sum.1 + 1));
-    let (fine, failed): ((u64, usize), _) = (sum(false), sum(true));
-    let (too_large, too_many) = (fine.0 + failed.0 > bytes, fine.1 + failed.1 > jobs);
-    let failed_first = (too_large && failed.0 > bytes / 2) || (too_many && failed.1 > jobs / 2);
-    let first = |failed| read(failed).min_by_key(|(_, kept)| kept.weight.ended).map(|(epoch, _)| *epoch);
-    (is_short || too_large || too_many).then(|| first(failed_first).or_else(|| first(!failed_first))).flatten()
+    let too_large = index.values().map(|kept| kept.weight.bytes).sum::<u64>() > bytes;
+    let too_many = index.len() > jobs;
+    if !too_large && !too_many && space == DiskSpace::Enough {
+        return None;
+    }
+    let failed = || index.values().filter(|kept| !kept.unread && kept.weight.failed);
+    let failed_first = (too_large && failed().map(|kept| kept.weight.bytes).sum::<u64>() > bytes / 2)
+        || (too_many && failed().count() > jobs / 2);
+    let may_delete_unread = too_large || too_many || space == DiskSpace::Critical;
+    let candidates = index.iter().filter(|(_, kept)| !kept.unread || may_delete_unread);
+    let rank = |kept: &Kept| (kept.unread, !kept.unread && kept.weight.failed != failed_first, kept.weight.ended);
+    candidates.min_by_key(|(_, kept)| rank(kept)).map(|(epoch, _)| *epoch)
 }
 
 #[cfg(test)]
@@ -163,13 +182,13 @@ mod tests {
     use super::*;
 
     /// Jobs as letters, the oldest first, of ten bytes each: fine, Failed, unread. What is left of them.
-    fn left(jobs: &str, oldest: u64, bounds: (u64, usize), is_short: bool) -> String {
+    fn left(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
         let kept = |(ended, letter): (u64, char)| {
             let weight = Weight { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
             (ended, Kept { weight, unread: letter == 'u' })
         };
         let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(kept).collect();
-        while let Some(epoch) = next_to_go(&index, oldest, bounds, is_short) {
+        while let Some(epoch) = next_to_go(&index, oldest, bounds, space) {
             index.remove(&epoch);
         }
         (1..).zip(jobs.chars()).filter(|(epoch, _)| index.contains_key(epoch)).map(|(_, letter)| letter).collect()
@@ -182,19 +201,21 @@ mod tests {
         make_folder(&archive.folder_of(2)).unwrap();
         // `remove_dir_all` fails on a regular file.
         fs::write(archive.folder_of(1), "").unwrap();
-        let result = archive.trim(|| Ok(false));
+        let result = archive.trim(|| Ok(DiskSpace::Enough));
         assert!(!archive.folder_of(2).exists(), "{result:?}");
     }
 
     #[test]
-    fn failed_jobs_go_last_but_leave_half_of_the_room_and_unread_ones_go_by_age_alone() {
+    fn failed_jobs_outlast_successful_ones_in_half_of_the_room_and_unread_ones_go_last() {
         for bounds in [(40, 99), (999, 4)] {
-            assert_eq!(left("abcd", 0, bounds, false), "abcd");
-            assert_eq!(left("AabBcd", 0, bounds, false), "ABcd");
-            assert_eq!(left("ABCDEab", 0, bounds, false), "DEab");
-            assert_eq!(left("uuuuuabcde", 0, bounds, false), "uuuuubcde");
-            assert_eq!(left("uAau", 0, bounds, true), "uu");
-            assert_eq!(left("uAau", 2, bounds, false), "au");
+            assert_eq!(left("abcd", 0, bounds, DiskSpace::Enough), "abcd");
+            assert_eq!(left("AabBcd", 0, bounds, DiskSpace::Enough), "ABcd");
+            assert_eq!(left("ABCDEab", 0, bounds, DiskSpace::Enough), "DEab");
+            assert_eq!(left("uuAbcde", 0, bounds, DiskSpace::Enough), "uuAe");
+            assert_eq!(left("uuuuuAbcde", 0, bounds, DiskSpace::Enough), "uuuu");
+            assert_eq!(left("uAau", 0, bounds, DiskSpace::Low), "uu");
+            assert_eq!(left("uAau", 0, bounds, DiskSpace::Critical), "");
+            assert_eq!(left("uAau", 2, bounds, DiskSpace::Enough), "au");
         }
     }
 }
