@@ -71,9 +71,10 @@ fn kept_output_is_bounded_and_a_reader_holds_up_no_job() -> Result<()> {
             "OUTPUT_NOT_KEPT\ndata\ndata\n",
         ),
         (
-            "results that are too large",
-            "up; remuda run -d --fetch large -- sh -c 'head -c 4000000 /dev/urandom > large' > /dev/null; remuda fetch; ls",
-            "error: the results had {}, more than their host keeps: 8 times job_output_bytes\nREADME\n",
+            "the results that fit are kept, smallest first and measured after compression",
+            "up; remuda run -d --fetch core --fetch out -- sh -c 'head -c 4000000 /dev/urandom > core; mkdir out
+                echo ok > out/report; yes | head -c 5000000 > out/log' > /dev/null; remuda fetch; echo $?; wc -c < out/log; ls",
+            "warning: core: 4000000 bytes, left out, because {}\nout/report\nout/log\n0\n5000000\nREADME\nout\n",
         ),
         (
             "a host that is to keep nothing",

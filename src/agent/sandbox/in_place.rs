@@ -23,9 +23,10 @@ use super::job_process::{JobPipes, ProcessSpec};
 use super::{channel, privileges, shared};
 use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
+use crate::transfer::RESULTS_LIMIT_VARIABLE;
 
 /// The variables that the helper itself has: for copies, and by which cleaning knows it.
-const HEEDED: [&str; 3] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK"];
+const HEEDED: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
 
 /// A process of the helper that waits for its place.
 pub(super) struct WaitingHelper {

@@ -30,7 +30,7 @@ use crate::sandbox;
 use crate::sandbox::root::{self, RootPlace, RootSpec};
 use crate::sandbox::view::PRIVATE;
 use crate::sandbox::{Containment, Launcher, ProcessSpec, View, user_names};
-use crate::transfer::Task;
+use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
 
 /// Folders of a desktop user's programs: below HOME, whatever the agent's own environment says.
 const XDG: [(&str, &str); 4] = [
@@ -45,6 +45,8 @@ const TERMINAL_BYTES: u64 = 1 << 20;
 
 /// The results of a detached job are output that nobody reads until later. They may be so many times as large as any other.
 const RESULTS_STREAMS: u64 = 8;
+/// Extra room for results that overshoot their limit. Without it the spool would drop the start of the stream, and all would be lost.
+const RESULTS_SLACK: u64 = 2 << 20;
 
 /// What the agent's helper does where it would have become the command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,9 +200,13 @@ pub(super) fn of(
         (None, Some(view)) => ShortPaths::ending(view.short_paths.clone(), lease),
         (None, None) => lease.ways(),
     };
-    let env = environment(lease, job, &folders, &ways, containment.root.as_ref().map(|root| &root.spec))?;
-    let streams = if lease.execution_id() == Some(commands::RESULTS) { RESULTS_STREAMS } else { 1 };
-    let output_bytes = lease.roots().host().launcher().output_bytes().saturating_mul(streams);
+    let mut env = environment(lease, job, &folders, &ways, containment.root.as_ref().map(|root| &root.spec))?;
+    let mut output_bytes = lease.roots().host().launcher().output_bytes();
+    if lease.execution_id() == Some(commands::RESULTS) {
+        let limit = output_bytes.saturating_mul(RESULTS_STREAMS);
+        env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
+        output_bytes = limit.saturating_add(RESULTS_SLACK);
+    }
     Ok(Spec {
         worker: lease.roots().worker().to_owned(),
         epoch: lease.epoch(),

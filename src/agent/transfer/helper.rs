@@ -18,6 +18,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
+/// The environment variable that limits the compressed size of a detached job's results, in bytes.
+pub(crate) const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
+
 /// Which way files are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -66,7 +69,10 @@ pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
         Task::Send => send(paths, &mut report),
         Task::Receive { into_folder } => take(paths, into_folder, &mut report),
         Task::Project => take_project(),
-        Task::Results => output().and_then(|to| project::send_results(&here(), paths, to, &mut report)),
+        Task::Results => {
+            let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
+            output().and_then(|to| project::send_results(&here(), paths, limit, to, &mut report))
+        }
     };
     if let Err(error) = &done
         && error.kind() != ErrorKind::BrokenPipe

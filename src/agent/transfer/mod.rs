@@ -36,7 +36,7 @@ mod stage;
 mod tests;
 
 pub use helper::Task;
-pub(crate) use helper::{run, to_text, to_word};
+pub(crate) use helper::{RESULTS_LIMIT_VARIABLE, run, to_text, to_word};
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 

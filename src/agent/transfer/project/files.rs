@@ -166,6 +166,24 @@ pub(super) fn send(
     Ok(read)
 }
 
+/// Like [`send`], but marks the file as cut once the stream is longer than `limit`. The inner error is then `FileTooLarge`.
+pub(super) fn send_within(
+    to: &mut Writer<impl Write>,
+    file: ProjectFile,
+    (path, found): (&Path, &Metadata),
+    limit: u64,
+) -> io::Result<io::Result<()>> {
+    to.add(Part::File(file))?;
+    let mut is_over_limit = false;
+    let read = read(path, found, |data| {
+        is_over_limit = to.written() > limit;
+        if is_over_limit { Err(ErrorKind::FileTooLarge.into()) } else { to.add(Part::Data(data)) }
+    });
+    let read = if is_over_limit { read.flatten() } else { read? };
+    to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
+    Ok(read)
+}
+
 /// A new file that is being written. Pieces of nothing but zeros become holes, so that a sparse image stays small.
 pub(super) struct NewFile {
     pub(super) file: File,

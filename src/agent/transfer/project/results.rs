@@ -2,12 +2,15 @@
 //!
 //! A link that is named is followed, as `bazel-bin` is meant. Links within a folder stay links.
 //!
+//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core dump does not
+//! crowd out the reports, and files that do not fit are named in warnings.
+//!
 //! Never here: where they go, see `fetch`.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -18,24 +21,32 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 use super::index::changed_at;
 use super::stream::Writer;
 use super::{Place, files};
-use crate::transfer::{Report, pattern, stage, words};
+use crate::transfer::{Report, limits, pattern, stage, words};
+
+/// How many files that do not fit are named one by one. The rest are only counted.
+const MAX_NAMED: usize = 100;
+/// After this many files have been compressed only to find that they do not fit, the rest are judged by their uncompressed size.
+const MAX_FAILED_TRIALS: usize = 8;
+const NO_ROOM: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
 /// Sends what these paths and patterns stand for. One that stands for nothing is named, and is no failure.
+/// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(in crate::transfer) fn send_results(
     place: &Place,
     paths: &[OsString],
+    limit: Option<u64>,
     to: impl Write,
     report: &mut Report,
 ) -> io::Result<()> {
     let synced = fs::metadata(&place.list).ok().map(|list| changed_at(&list));
-    let mut results = Results { top: &place.folder, to: Writer::new(to)?, sent: HashSet::new(), report };
+    let mut results = Results { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
         let asked = place.folder.join(path);
         let mut found = if asked.symlink_metadata().is_ok() { vec![asked] } else { pattern::expand(&asked) };
         found.retain(|path| path.exists());
         let mut newest = None;
         for one in &found {
-            newest = newest.max(results.send(one)?);
+            newest = newest.max(results.list(one));
         }
         if found.is_empty() {
             results.report.noted(Path::new(path), "no such file on the worker, so it is not fetched");
@@ -44,53 +55,116 @@ pub(in crate::transfer) fn send_results(
             results.report.noted(Path::new(path), "was there before this job, which has not written it");
         }
     }
-    results.to.say(Part::Done(ProjectDone::default()))
+    let mut files = results.files;
+    if limit.is_some() {
+        files.sort_by_key(|file| file.metadata.len());
+    }
+    send_files(&files, limit.unwrap_or(u64::MAX), Writer::new(to)?, report)
 }
 
-struct Results<'a, W: Write> {
+/// Sends the files that fit within `limit`, reports the others, and ends the stream.
+fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, report: &mut Report) -> io::Result<()> {
+    let mut left_out = 0;
+    for file in files {
+        let size = file.metadata.len();
+        if size > limits::DATA as u64 {
+            // This makes `written` exact, and saves the earlier files in case this process is stopped during a large one.
+            to.flush()?;
+        }
+        let room = limit.saturating_sub(to.written());
+        let fits = size.saturating_add(file.path.as_os_str().len() as u64) <= room
+            || (left_out < MAX_FAILED_TRIALS && file.compresses_to(room)?);
+        let sent = if fits { file.send(&mut to, limit)? } else { Err(ErrorKind::FileTooLarge.into()) };
+        match sent {
+            Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+                left_out += 1;
+                if left_out <= MAX_NAMED {
+                    report.noted(&file.path, format_args!("{size} bytes, {NO_ROOM}"));
+                }
+            }
+            Err(error) => report_error(report, &file.path, &error),
+            Ok(()) => {}
+        }
+    }
+    if left_out > MAX_NAMED {
+        (report.say)(format!("{} more files: {NO_ROOM}", left_out - MAX_NAMED));
+    }
+    to.say(Part::Done(ProjectDone::default()))
+}
+
+fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
+    match error.kind() {
+        ErrorKind::NotFound => report.noted(path, "was removed meanwhile"),
+        _ => report.failed(path, words(error)),
+    }
+}
+
+/// A regular file or symlink that is to be sent.
+struct ResultFile {
+    /// The path relative to the working directory.
+    path: PathBuf,
+    /// The path from which the content is read.
+    source: PathBuf,
+    mode: u32,
+    metadata: Metadata,
+}
+
+impl ResultFile {
+    /// Sends the file. The outer error concerns the stream, and the inner one only this file.
+    fn send(&self, to: &mut Writer<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
+        let file = ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, hash: Vec::new() };
+        files::send_within(to, file, (&self.source, &self.metadata), limit)
+    }
+
+    /// Returns `true` if the compressed file takes at most `room` bytes. A read error is left for the real attempt to report.
+    fn compresses_to(&self, room: u64) -> io::Result<bool> {
+        let mut trial = Writer::new(io::sink())?;
+        let _ = self.send(&mut trial, room)?;
+        trial.flush()?;
+        Ok(trial.written() <= room)
+    }
+}
+
+/// Builds the list of files to send.
+struct Results<'a> {
     top: &'a Path,
-    to: Writer<W>,
+    files: Vec<ResultFile>,
     /// Two patterns may stand for one file.
-    sent: HashSet<PathBuf>,
+    seen: HashSet<PathBuf>,
     report: &'a mut Report,
 }
 
-impl<W: Write> Results<'_, W> {
-    /// Sends a file or a folder, and gives the time of the last change of a file.
-    fn send(&mut self, named: &Path) -> io::Result<Option<SystemTime>> {
+impl Results<'_> {
+    /// Lists a file or a directory tree, and returns the latest change time of its files.
+    fn list(&mut self, named: &Path) -> Option<SystemTime> {
         let (mut open, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
         while let Some((place, found)) = open.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
             if path.file_name().is_some_and(|name| name == ".git" || stage::is_one(name)) {
                 continue;
             }
-            let read = match found {
+            let listed = match found {
                 Ok(found) if found.is_dir() => fs::read_dir(&place).map(|entries| {
                     open.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
                 }),
                 Ok(found) => {
                     newest = newest.max(Some(changed_at(&found)));
-                    self.file(&path, &place, &found)?
+                    self.add(&path, place, found)
                 }
                 Err(error) => Err(error),
             };
-            match read {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    self.report.noted(&path, "was removed meanwhile")
-                }
-                Err(error) => self.report.failed(&path, words(&error)),
-                Ok(()) => {}
+            if let Err(error) = listed {
+                report_error(self.report, &path, &error);
             }
         }
-        Ok(newest)
+        newest
     }
 
-    /// The inner error is the file's.
-    fn file(&mut self, path: &Path, place: &Path, found: &Metadata) -> io::Result<io::Result<()>> {
-        let Some(mode) = files::mode_of(found).filter(|_| self.sent.insert(path.to_owned())) else { return Ok(Ok(())) };
+    fn add(&mut self, path: &Path, place: PathBuf, metadata: Metadata) -> io::Result<()> {
+        let Some(mode) = files::mode_of(&metadata).filter(|_| self.seen.insert(path.to_owned())) else { return Ok(()) };
         // Behind a link that was named.
-        let real = if found.is_file() && place.is_symlink() { fs::canonicalize(place) } else { Ok(place.to_owned()) };
-        let file = ProjectFile { path: path.as_os_str().as_bytes().to_vec(), mode, hash: Vec::new() };
-        real.map_or_else(|error| Ok(Err(error)), |real| files::send(&mut self.to, file, (&real, found), |_| {}))
+        let source = if metadata.is_file() && place.is_symlink() { fs::canonicalize(place)? } else { place };
+        self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata });
+        Ok(())
     }
 }

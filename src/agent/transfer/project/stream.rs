@@ -17,13 +17,23 @@ const LEVEL: i32 = 3;
 
 /// Writes parts.
 pub(super) struct Writer<W: Write> {
-    to: zstd::Encoder<'static, BufWriter<W>>,
+    to: zstd::Encoder<'static, Counted<BufWriter<W>>>,
     bytes: Vec<u8>,
 }
 
 impl<W: Write> Writer<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
-        Ok(Self { to: zstd::Encoder::new(BufWriter::with_capacity(limits::PIECE, to), LEVEL)?, bytes: Vec::new() })
+        let to = Counted { inner: BufWriter::with_capacity(limits::PIECE, to), bytes: 0 };
+        Ok(Self { to: zstd::Encoder::new(to, LEVEL)?, bytes: Vec::new() })
+    }
+
+    /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
+    pub(super) fn written(&self) -> u64 {
+        self.to.get_ref().bytes
+    }
+
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
     }
 
     pub(super) fn add(&mut self, part: Part) -> io::Result<()> {
@@ -35,7 +45,25 @@ impl<W: Write> Writer<W> {
     /// Adds a part that the other side waits for.
     pub(super) fn say(&mut self, part: Part) -> io::Result<()> {
         self.add(part)?;
-        self.to.flush()
+        self.flush()
+    }
+}
+
+/// Counts the bytes that are written through it.
+struct Counted<W> {
+    inner: W,
+    bytes: u64,
+}
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let length = self.inner.write(data)?;
+        self.bytes += length as u64;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
     }
 }
 

@@ -243,3 +243,29 @@ fn results_that_were_not_asked_for_are_refused() {
     assert_eq!(pair.seen("here"), [b"out/app"]);
     assert_eq!(pair.path("here/out/app").metadata().unwrap().mode() & 0o7100, 0o100, "no set-user-id");
 }
+
+#[test]
+fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
+    const LIMIT: usize = 200_000;
+    let pair = Pair::new();
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    for number in 0..300 {
+        let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();
+        fs::write(pair.path(&format!("there/{number:03}")), content).unwrap();
+    }
+    let place = Place { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
+    let lines = Arc::new(Mutex::new(Vec::new()));
+    let said = Arc::clone(&lines);
+    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+    let mut stream = Vec::new();
+    send_results(&place, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
+
+    let wanted =
+        Wanted { top: pair.path("here"), paths: vec!["*".into()], since: SystemTime::now(), suffix: ".job".into() };
+    let fetched = fetch(&wanted, &stream[..], &mut report).unwrap();
+    assert!((LIMIT - 5000..2 * LIMIT).contains(&stream.len()), "{}", stream.len());
+    assert_eq!(fetched, (0..fetched.len()).map(|number| PathBuf::from(format!("{number:03}"))).collect::<Vec<_>>());
+    let lines = lines.lock().unwrap();
+    assert_eq!((report.failures(), lines.len()), (0, 101));
+    assert!(lines[100].starts_with(&format!("{} more files", 200 - fetched.len())), "{}", lines[100]);
+}
