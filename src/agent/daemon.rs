@@ -62,6 +62,8 @@ mod limits {
     pub(super) const SERVING_ENDS: Duration = Duration::from_secs(2);
     /// Grace between TERM and KILL for jobs whose lease says none.
     pub(super) const STOP_GRACE: Duration = Duration::from_secs(5);
+    /// The deadline, after the grace period, for the results of a detached job that ends with the agent. Collecting uses half of it.
+    pub(super) const RESULTS_DEADLINE: Duration = Duration::from_secs(40);
     /// Bytes of an HTTP/2 frame. Those of 16 KiB, which are usual, make more work than what is in them. A ping waits behind one,
     /// and must be answered within 3 s on slow lines too.
     pub(super) const FRAME: u32 = 128 << 10;
@@ -251,7 +253,10 @@ impl Agent {
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE));
                 ending.spawn(async move {
-                    let observed = stop_lease(&lease, grace, &CancellationToken::new()).await;
+                    let cancel = CancellationToken::new();
+                    let deadline = std::time::Instant::now() + grace + limits::RESULTS_DEADLINE;
+                    crate::cleanup::results::collect(&lease, grace, deadline, &cancel).await;
+                    let observed = stop_lease(&lease, grace, &cancel).await;
                     tracing::info!(worker, epoch = lease.epoch(), ?observed, "job ended");
                 });
             }

@@ -33,6 +33,13 @@ fn a_detached_job_and_its_reader_outlast_their_agent() -> Result<()> {
         ),
         ("the next agent has the output, too", "up; when 'remuda logs night'; remuda logs night", "one\ntwo\n"),
         (
+            "the agent ends the job when it stops",
+            "up; remuda run -d --job drained --fetch state -- sh -c 'trap \"echo saved > state; exit\" TERM; echo up; sleep 600 & wait'
+            when 'remuda logs drained | grep up'; kill $agent; wait $agent; up; when 'remuda jobs drained | grep \"was clean\"'
+            remuda fetch drained; cat state",
+            "drained\nstate\nsaved\n",
+        ),
+        (
             "the host is gone",
             "up; remuda run --job gone --ttl 2s -- sh -c 'echo one; sleep 600' > /dev/null 2>&1 & holder=$!; when 'remuda logs gone | grep one'
             remuda logs -f gone > said 2>&1 & reader=$!; when 'grep one said'; down; when 'remuda jobs gone | grep \"does not answer\"'

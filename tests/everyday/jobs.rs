@@ -157,6 +157,19 @@ fn a_detached_job_needs_nobody() -> Result<()> {
             "late\n0\nmine\njob\n1\n",
         ),
         (
+            "a job that is stopped keeps what it saves at SIGTERM",
+            "remuda run -d --job saves --fetch state -- sh -c 'trap \"echo saved > state; exit\" TERM; echo up; sleep 600 & wait'
+            when 'remuda logs saves | grep up'; remuda stop saves > /dev/null & remuda fetch saves; wait; cat state",
+            "saves\nstate\nsaved\n",
+        ),
+        (
+            "so does a process that the job left in the background",
+            "remuda run -d --job leaves --fetch state -- sh -c '(trap \"echo saved > state; exit\" TERM; touch up; sleep 600 & wait) &
+                until [ -e up ]; do sleep 0.05; done'
+            remuda fetch leaves; cat state",
+            "leaves\nstate\nsaved\n",
+        ),
+        (
             "nothing to fetch",
             "remuda fetch $(remuda run -d -- true); echo $?",
             "error: true-{} has left no results: {}\n3\n",

@@ -4,6 +4,7 @@
 use anyhow::Result;
 
 use crate::machine::Machine;
+use crate::root_hosts::RootHost;
 
 #[test]
 fn results_come_back_to_their_paths() -> Result<()> {
@@ -67,4 +68,16 @@ fn results_come_back_to_their_paths() -> Result<()> {
             "error: {}\nhint: {}\n125\n",
         ),
     ])
+}
+
+#[test]
+fn a_detached_job_that_is_killed_in_a_fresh_root_keeps_its_results() -> Result<()> {
+    let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
+    host.shows(&[(
+        "it ignores SIGTERM, and its results are on a disk that goes with the root",
+        "set_root lease.stop_grace=100ms cache_bytes=0 root.size_bytes=64MiB
+        remuda run -d --wait 20s --job deaf --fetch state -- sh -c 'trap \"\" TERM; echo saved > state; echo up; sleep 600'
+        when 'remuda logs deaf | grep up'; remuda stop deaf > /dev/null; remuda fetch deaf; cat state; job 'echo next'",
+        "deaf\nstate\nsaved\nnext\n",
+    )])
 }

@@ -42,6 +42,7 @@ mod level;
 mod marker;
 mod owned;
 mod reset;
+pub(crate) mod results;
 mod sockets;
 mod stages;
 mod step;

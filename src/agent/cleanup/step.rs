@@ -16,7 +16,7 @@ use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use tokio_util::sync::CancellationToken;
 
-use super::{caches, files, ipc, limits, marker, owned, reset, sockets, unmount};
+use super::{caches, files, ipc, limits, marker, owned, reset, results, sockets, unmount};
 use crate::host::reach::Reach;
 use crate::os::mounts::Stacks;
 use crate::processes::{Control, Scope, StepError, Tally, Target};
@@ -63,9 +63,13 @@ pub(super) async fn carry_out(
     let begun = Instant::now();
     let given = crate::processes::duration_or(step.timeout.as_ref(), limits::STEP);
     let bounds = || Control::new(given.min(deadline.saturating_duration_since(Instant::now())), cancel);
+    let mut sum = match step.kind() {
+        // The step's own timeout starts afterwards, so large results cannot make it fail.
+        Kind::Stop => collect_results(plan, target, deadline, cancel).await,
+        _ => Tally::default(),
+    };
     let mut control = bounds();
     let tried_anew = |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
-    let mut sum = Tally::default();
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
@@ -116,6 +120,16 @@ pub(super) async fn carry_out(
         left: sum.left,
     };
     FinishedStep { result, shared: sum.shared }
+}
+
+/// Collects the results of the worker's last job, if that was detached and has not left them yet.
+async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) -> Tally {
+    let epochs = target.roots.epochs().unwrap_or_default();
+    let mut leases =
+        epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
+    let Some(lease) = leases.find(|lease| results::wanted(lease).is_some()) else { return Tally::default() };
+    let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::STEP);
+    results::collect(&lease, grace, deadline, cancel).await
 }
 
 async fn attempt(

@@ -16,7 +16,7 @@ mod target;
 pub(crate) use control::{Backoff, Control, StepError, log_and_continue};
 pub(crate) use evidence::{EVIDENCE_BYTES, Evidence, Tally, cut};
 pub(crate) use search::Scope;
-pub(crate) use stop::{kill, stop, stop_lease};
+pub(crate) use stop::{end_job_processes, kill, stop, stop_lease};
 pub(crate) use strays::end_strays;
 pub use target::Target;
 pub(crate) use target::{duration_or, to_wire};

@@ -50,19 +50,13 @@ pub(super) mod limits {
 
 /// Ends all leases of the scope. `ended` says at any time what was done so far.
 pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
-    let mut stopping =
-        Termination { scope, control, ended, terminated: HashSet::new(), killed: HashSet::new(), met: HashSet::new() };
+    let mut stopping = Termination::new(scope, control, ended);
     stopping.forbid()?;
     let _mounts = stopping.hold_roots()?;
     // Mostly the job is over when its lease is, and nobody is left to be asked.
     let mut found = stopping.look()?;
     if !found.proves_empty() {
-        for group in scope.groups()? {
-            group.thaw()?;
-        }
-        for execution in scope.executions()? {
-            supervisor::hang_up(&execution);
-        }
+        stopping.thaw_and_hang_up()?;
         let left = stopping.ask(grace)?;
         failpoint::hit("agent.stop.after_term");
         let left = stopping.kill(left)?;
@@ -76,10 +70,7 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
 ///
 /// Nothing is started for the lease afterwards. To break it off, cancel the token and await it.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
-    // With the root that was made ahead for it.
-    let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
-    let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
-    let scope = Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() };
+    let scope = scope_of(lease)?;
     let control = Control::new(grace + limits::AFTER_GRACE, cancel);
     let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut Tally::default()));
     match stopped.await.map_err(io::Error::other)? {
@@ -87,6 +78,48 @@ pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &Can
         Err(StepError::Io(error)) => Err(error),
         Err(StepError::Cancelled | StepError::TimedOut) => Ok(false),
     }
+}
+
+/// Ends a job's processes with the same signals as [`stop`], but leaves the lease open and its fresh root running, so that one more
+/// command can be started there. It proves nothing: `stop` must still follow.
+///
+/// Returns early once `has_next_command` is `true`. That is checked between each scan and its signals, so the next command is never
+/// signaled.
+pub(crate) fn end_job_processes(
+    lease: &LeasePaths,
+    grace: Duration,
+    control: &Control,
+    ended: &mut Tally,
+    has_next_command: impl Fn() -> bool,
+) -> Result<(), StepError> {
+    let scope = scope_of(lease)?;
+    let mut stopping = Termination::new(&scope, control, ended);
+    let kill_at = Instant::now() + grace;
+    let mut backoff = Backoff::new();
+    let mut has_woken_job = false;
+    loop {
+        let found = stopping.look()?;
+        if (found.sure && found.processes.is_empty()) || has_next_command() {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut has_woken_job, true) {
+            stopping.thaw_and_hang_up()?;
+        }
+        if Instant::now() < kill_at {
+            stopping.terminate_each(&found)?;
+        } else {
+            // Killing the job's cgroup would take a fresh root down with it.
+            stopping.kill_each(&found)?;
+        }
+        stopping.wait_for_processes(&found, &mut backoff)?;
+    }
+}
+
+/// Returns the scope of one lease, including the root that was made ahead for it.
+fn scope_of(lease: &LeasePaths) -> io::Result<Scope> {
+    let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
+    let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
+    Ok(Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
 /// Mount namespaces that are closed beside the return: to unmount takes as long as the job has touched files.
@@ -114,7 +147,43 @@ struct Termination<'a> {
     met: HashSet<Id>,
 }
 
-impl Termination<'_> {
+impl<'a> Termination<'a> {
+    fn new(scope: &'a Scope, control: &'a Control, ended: &'a mut Tally) -> Self {
+        Self { scope, control, ended, terminated: HashSet::new(), killed: HashSet::new(), met: HashSet::new() }
+    }
+
+    /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
+    fn thaw_and_hang_up(&self) -> io::Result<()> {
+        for group in self.scope.groups()? {
+            group.thaw()?;
+        }
+        for execution in self.scope.executions()? {
+            supervisor::hang_up(&execution);
+        }
+        Ok(())
+    }
+
+    /// Sends SIGTERM and SIGCONT to each process that has not had them yet.
+    fn terminate_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
+        for (process, _) in &found.processes {
+            if self.terminated.insert(process.id) {
+                self.send(process.id, Signal::TERM)?;
+                self.send(process.id, Signal::CONT)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn kill_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
+        for (process, proof) in &found.processes {
+            kill(self.scope, process, proof, &mut self.ended.evidence)?;
+            if self.killed.insert(process.id) {
+                self.ended.evidence.note("killed", process.shown());
+            }
+        }
+        Ok(())
+    }
+
     /// Closes the leases. Whoever keeps one of them locked is ended first: a job that sees its lease's folder, or a supervisor that
     /// was stopped while it took a job on. That one may not be on record yet.
     fn forbid(&mut self) -> Result<(), StepError> {
@@ -164,12 +233,7 @@ impl Termination<'_> {
             if (found.sure && found.processes.is_empty()) || Instant::now() >= until {
                 return Ok(found);
             }
-            for (process, _) in &found.processes {
-                if self.terminated.insert(process.id) {
-                    self.send(process.id, Signal::TERM)?;
-                    self.send(process.id, Signal::CONT)?;
-                }
-            }
+            self.terminate_each(&found)?;
             self.wait_for_processes(&found, &mut backoff)?;
         }
     }
@@ -185,12 +249,7 @@ impl Termination<'_> {
             for group in self.scope.groups()? {
                 group.child("job").kill(at_once)?;
             }
-            for (process, proof) in &found.processes {
-                kill(self.scope, process, proof, &mut self.ended.evidence)?;
-                if self.killed.insert(process.id) {
-                    self.ended.evidence.note("killed", process.shown());
-                }
-            }
+            self.kill_each(&found)?;
             self.wait_for_processes(&found, &mut backoff)?;
             found = self.look()?;
         }

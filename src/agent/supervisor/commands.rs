@@ -41,6 +41,22 @@ mod limits {
     pub(super) const BLOCK: u64 = 4 << 10;
 }
 
+/// The content of `detached.json`: what the agent needs to see a detached job through.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DetachedJob {
+    pub(crate) job: String,
+    pub(crate) secret: Vec<u8>,
+    /// The paths and patterns that `--fetch` named.
+    pub(crate) results: Vec<Vec<u8>>,
+}
+
+impl DetachedJob {
+    /// Reads the lease's record. Returns `None` if the job is not detached or the record cannot be read.
+    pub(crate) fn read(lease: &LeasePaths) -> Option<Self> {
+        record::read(&lease.folder().join(DETACHED)).ok().flatten()
+    }
+}
+
 /// `job.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobRecord {

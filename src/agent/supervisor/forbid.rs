@@ -51,6 +51,11 @@ pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
     }
 }
 
+/// Returns `true` once [`forbid`] has closed the lease.
+pub(crate) fn is_forbidden(lease: &LeasePaths) -> bool {
+    lease.folder().join("stop").exists()
+}
+
 /// The folder, locked until this is dropped. For supervisors, which the agent ends if they wait for too long.
 pub(super) fn lock(folder: &Path) -> io::Result<File> {
     let folder = File::open(folder)?;

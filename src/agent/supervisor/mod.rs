@@ -71,7 +71,7 @@ use spec::Spec;
 
 pub use changes::Changes;
 pub use executions::remove_output;
-pub(crate) use forbid::forbid;
+pub(crate) use forbid::{forbid, is_forbidden};
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]

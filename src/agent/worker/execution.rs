@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::host::{Host, LeasePaths};
+use crate::supervisor::commands::DetachedJob;
 use crate::supervisor::{
     ExecutionState, Exit, HelperWork, JobSpec, StartError, StartOutcome, Stream, TerminalSize, executions,
 };
@@ -256,7 +257,7 @@ impl Executions {
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
             let order =
-                detached::Order { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
+                DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
             self.take_over(&lease, order).map_err(|error| failed(&error))?;
         }
         let (command, helper) = work(&request);

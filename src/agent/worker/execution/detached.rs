@@ -5,18 +5,18 @@
 //! Never here: how long output and results are kept; see `host::archive`.
 
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{ExecuteRequest, FileCopy, LeaseProof, NamedExecution, SentResults};
 use remuda_wire::v1::{JobOutcome, RenewLeasesRequest, Renewal, ReturnWorkerRequest};
-use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::{Executions, execution_state};
+use crate::cleanup;
 use crate::host::LeasePaths;
 use crate::os::record;
-use crate::supervisor::commands::{DETACHED, RESULTS};
+use crate::supervisor::commands::{DETACHED, DetachedJob, RESULTS};
 use crate::supervisor::{Changes, ExecutionState, Exit, supervisor_record};
 use crate::worker::link::{BACKOFF, duration};
 
@@ -35,18 +35,9 @@ mod limits {
     pub(super) const LOOK: Duration = Duration::from_millis(50);
 }
 
-/// `detached.json`.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Order {
-    pub(super) job: String,
-    pub(super) secret: Vec<u8>,
-    /// Paths to keep.
-    pub(super) results: Vec<Vec<u8>>,
-}
-
 impl Executions {
     /// Takes a lease over, unless that has been done. The caller has the worker's gate.
-    pub(super) fn take_over(&self, lease: &LeasePaths, order: Order) -> io::Result<()> {
+    pub(super) fn take_over(&self, lease: &LeasePaths, order: DetachedJob) -> io::Result<()> {
         let file = lease.folder().join(DETACHED);
         if !file.try_exists()? {
             // After a power cut the job is lost, and its lease ends by itself.
@@ -58,19 +49,19 @@ impl Executions {
 
     /// Goes on with a lease that an earlier agent process has taken over, if one has.
     pub(super) fn take_up(&self, lease: &LeasePaths) {
-        if let Ok(Some(order)) = record::read(&lease.folder().join(DETACHED)) {
+        if let Some(order) = DetachedJob::read(lease) {
             self.hold(lease.clone(), order);
         }
     }
 
-    fn hold(&self, lease: LeasePaths, order: Order) {
+    fn hold(&self, lease: LeasePaths, order: DetachedJob) {
         let service = self.clone();
         self.workers.context().tasks.spawn(async move {
             service.stop.run_until_cancelled(service.see_through(&lease, order)).await;
         });
     }
 
-    async fn see_through(&self, lease: &LeasePaths, Order { job, secret, results }: Order) {
+    async fn see_through(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
         let (worker, epoch) = (lease.roots().worker().to_owned(), lease.epoch());
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
@@ -108,8 +99,19 @@ impl Executions {
         }
     }
 
-    /// Has the job's user copy the results into output of its own.
+    /// Ends what the job left running in the background, and has the job's user copy the results into output of its own.
     async fn keep_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
+        let execution = lease.execution(Some(RESULTS));
+        if execution_state(&execution).await.is_ok_and(|state| state != ExecutionState::None) {
+            // An earlier agent process has started the copy.
+            end_of(&execution).await;
+            return;
+        }
+        let open = self.handle(proof).ok().and_then(|handle| handle.status().borrow().lease.clone());
+        // If the lease has ended or the agent is stopping, the processes have had their SIGTERM already.
+        if let Some(open) = open.filter(|open| open.epoch == proof.epoch && !self.closing.is_cancelled()) {
+            cleanup::results::end_job(lease, Duration::from_millis(open.stop_grace), &self.stop).await;
+        }
         let request = ExecuteRequest {
             execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS.to_owned() }),
             command: vec![RESULTS.to_owned()],
@@ -119,13 +121,13 @@ impl Executions {
         let mut backoff = BACKOFF;
         loop {
             match self.start_apart(request.clone()).await {
-                Ok(_) => return drop(end_of(&lease.execution(Some(RESULTS))).await),
+                Ok(_) => return drop(end_of(&execution).await),
                 Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(backoff.pause()).await,
                 Err(status) => {
                     return tracing::info!(
                         worker = proof.worker,
                         why = status.message(),
-                        "a job's results are not kept"
+                        "leaving a job's results to be collected during cleaning"
                     );
                 }
             }

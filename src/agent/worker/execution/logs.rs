@@ -21,7 +21,7 @@ use super::{Executions, blocking, check, grant, prove, status_of, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
-use crate::transfer;
+use crate::{cleanup, transfer};
 
 /// Bytes of each stream in one answer: both are well below the 4 MiB that gRPC's receivers take.
 const CHUNK: usize = 1 << 20;
@@ -29,7 +29,7 @@ const CHUNK: usize = 1 << 20;
 const WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
-    /// What is known of the job, and whether its lease has ended. The caller is its holder, unless the cluster has vouched for it.
+    /// What is known of the job, and whether its list of commands is final. The caller is its holder, unless the cluster has vouched for it.
     async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
@@ -38,7 +38,15 @@ impl Executions {
         let open = status.lease.filter(|open| open.epoch == proof.epoch);
         let is_over = open.is_none() && status.facts.seen > proof.epoch;
         let looked = lease.clone();
-        let job = blocking(move || commands::of(&looked)).await?;
+        // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
+        let may_be_cleaned = status.facts.retired.is_none();
+        let (awaits_results, job) = blocking(move || {
+            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&looked).is_some();
+            Ok((awaits_results, commands::of(&looked)?))
+        })
+        .await?;
+        let is_collecting =
+            job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
             _ if job.is_none() && is_over => return Err(not_kept(self.host.keeps_output())),
             _ if is_visitor => {}
@@ -46,7 +54,7 @@ impl Executions {
             (None, Some(open)) => prove(proof, &open.secret_sha256)?,
             (None, None) => prove(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
         }
-        Ok((lease, job, is_over))
+        Ok((lease, job, is_over && !awaits_results && !is_collecting))
     }
 }
 

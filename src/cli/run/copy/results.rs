@@ -3,6 +3,7 @@
 //! Never here: what may be written where; see `remuda_agent::transfer::project`.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -43,6 +44,10 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
 async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
     let mut reader = Reader::find(context.client()?, args.job.as_deref(), true).await?;
     let (results, since) = results(&mut reader).await?;
+    if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
+        let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
+        return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
+    }
     // The host says which paths were asked for, and is believed no further than `--fetch` itself.
     let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
@@ -73,7 +78,14 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
     }
     drop(pieces);
     String::from_utf8_lossy(&said).lines().for_each(|line| words.say(remuda_daemon::escape::line(line).into_owned()));
-    let (fetched, missing) = end_of(writing).await.map_err(|error| failure(&error))?;
+    let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
+    let (fetched, missing) = end_of(writing).await.map_err(|error| match error.kind() {
+        ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
+            "the host was interrupted while it collected the results; the files that it had finished were fetched, \
+             and larger ones are missing",
+        ),
+        _ => failure(&error),
+    })?;
     words.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
     fetched.iter().try_for_each(|path| output::line(&shown(path)))
 }
@@ -88,7 +100,7 @@ async fn results(reader: &mut Reader) -> Result<(JobCommand, SystemTime), Failur
             Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
             None if listed.over => {
                 let job = &reader.key.job;
-                let why = "only `run --detach --fetch` keeps files, of a job that ends by itself";
+                let why = "only `run --detach --fetch` keeps files, and agents of earlier releases keep none of a stopped job";
                 return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
             }
             None => line.show(&format!("waiting for the end of {}", reader.key.job)),
