@@ -25,6 +25,22 @@ fn a_template_comes_from_a_folder_an_archive_or_an_image() -> Result<()> {
             "archive\n",
         ),
         (
+            "overwriting a file of the source does not affect a running job",
+            r#"echo first > ~/other/etc/kind; set_root root.from=$HOME/other; when "job 'grep first /etc/kind'"
+            remuda run -d --wait 20s --job reads -- sh -c 'until [ -e go ]; do sleep 0.05; done; cat /etc/kind'
+            echo second > ~/other/etc/kind; remuda exec reads -- touch go > /dev/null 2>&1; remuda logs -f reads 2> /dev/null"#,
+            "reads\nfirst\n",
+        ),
+        (
+            "a template that an earlier release hard-linked to its source is rebuilt",
+            r#"set_root root.timeout=2m; when "job 'grep second /etc/kind'"
+            for template in $(grep -l second ~/dev/templates/*/base/etc/kind | sed 's,/base/.*,,'); do
+                ln ~/other/etc/kind $template/linked; sed -i 's/"links_only_packages": *true,//' $template/template.json
+            done; stat -c %h ~/other/etc/kind
+            set_root root.timeout=3m; when 'job true; [ $(stat -c %h ~/other/etc/kind) = 1 ]'; job 'cat /etc/kind'"#,
+            "2\nsecond\n",
+        ),
+        (
             "fetch runs once for its settings",
             r#"fetch() { set_root root.from=$HOME/images/ci.tar "root.fetch=['sh', '-c', 'echo >> $HOME/fetched; cp $1 \$REMUDA_ROOT_FROM']"; job 'cat /etc/kind'; }
             fetch ~/root.tgz; job true; fetch ~/ci.tar; wc -l < ~/fetched; set_root root.from=$HOME/system 'root.fetch=[]'"#,

@@ -67,7 +67,14 @@ impl Builder {
         store::discard(&folder, &self.roots)?;
         store::begin(&folder)?;
         let (base, made) = (folder.join(BASE), SystemTime::now());
-        let mut template = Template { folder, made, fingerprint: String::new(), is_of_host: false, prepared: None };
+        let mut template = Template {
+            folder,
+            made,
+            fingerprint: String::new(),
+            is_of_host: false,
+            links_only_packages: true,
+            prepared: None,
+        };
 
         // What the host lacks is known at once, not after a long download.
         fs::create_dir(&base)?;

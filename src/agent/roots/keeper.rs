@@ -286,6 +286,8 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     let newest = store::newest(&folder, &key);
     // A source that has gone leaves its template as it is, unless it can be fetched.
     let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
+        // Breaking the links in place would change the template under running jobs, so it is rebuilt.
+        (Some(newest), Ok(Source::Host | Source::Folder(_))) if !newest.links_only_packages => false,
         (Some(newest), Ok(source)) => {
             blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
         }

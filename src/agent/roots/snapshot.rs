@@ -5,16 +5,19 @@
 //!
 //! | of the host | is |
 //! |---|---|
-//! | what packages own outside of /etc, /opt, /var and /usr/local; large programs and archives | hard links: updates replace these |
-//! | all else in /etc, /opt and /usr | copied: people edit it in place, and may close it and write a password there |
+//! | what packages own; in /etc, /opt, /var and /usr/local only their large programs and archives | hard links: updates replace these |
+//! | all else in /etc, /opt and /usr | copied: people overwrite it in place, and may close it and write a password there |
 //! | /var | folders, and the package managers' files |
 //! | /home, /root, /srv, other mounts | empty |
+//!
+//! A directory source is copied entirely. Copies use `copy_file_range`, which makes reflinks on file systems that have them.
 //!
 //! Invariants
 //! * No link is followed, and a file is judged by what was opened: the owner of a folder may swap what is in it.
 //!
 //! Never here: when a snapshot is made.
 
+use std::collections::HashMap;
 use std::ffi::{CStr, OsStr};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -28,6 +31,7 @@ use rustix::io::Errno;
 
 use crate::os::{open, packages};
 use crate::processes::{Control, StepError};
+use crate::transfer::copy_content;
 
 /// At the host's top: what is taken, and what is there but empty.
 const TAKEN: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
@@ -94,7 +98,8 @@ impl System {
     pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<Seen, StepError> {
         let from = folder(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| folder(CWD, into))).transpose()?;
-        let mut walk = Walk { system: self, control, seen: Seen::default() };
+        let mut walk =
+            Walk { system: self, control, seen: Seen::default(), snapshot: to.as_ref(), copies: HashMap::new() };
         walk.folder((&from, to.as_ref()), Path::new(""))?;
         if let (Some(into), Some(_)) = (into, &self.host) {
             rewrite_closed(into)?;
@@ -107,6 +112,10 @@ struct Walk<'a> {
     system: &'a System,
     control: &'a Control,
     seen: Seen,
+    /// The top directory of the snapshot, if one is being made.
+    snapshot: Option<&'a OwnedFd>,
+    /// The path of the first copy of each file that has several names, by device and inode.
+    copies: HashMap<(u64, u64), PathBuf>,
 }
 
 /// A folder of the system, and that of the snapshot if one is made.
@@ -186,30 +195,33 @@ impl Walk<'_> {
             file.read_exact_at(&mut first, 0).is_ok() && MAGIC.contains(&&first)
         };
         let is_edited = ["etc", "opt", "var", "usr/local"].iter().any(|top| path.starts_with(top));
-        let is_packaged = self.system.host.as_ref().is_none_or(|owned| !is_edited && owned.has(path));
+        let is_packaged = self.system.host.as_ref().is_some_and(|owned| owned.has(path));
         // Some programs, such as `sudo` of Red Hat, can be run and not read.
-        let is_open = self.is_open(found.st_mode, 0o004) || (is_packaged && found.st_mode & 0o111 != 0 && is_binary());
+        let is_system_program = || is_packaged && !is_edited && found.st_mode & 0o111 != 0 && is_binary();
+        let is_open = self.is_open(found.st_mode, 0o004) || is_system_program();
         if !is_open || FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
             self.seen.closed.push(path.to_owned());
             return Ok(());
         }
         self.note(path, &found);
         let Some(to) = to else { return Ok(()) };
-        if is_packaged || (found.st_size >= LARGE && is_binary()) {
+        if is_packaged && (!is_edited || (found.st_size >= LARGE && is_binary())) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // On another file system, or immutable.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
                 linked => return Ok(linked?),
             }
         }
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut copy = File::from(rustix::fs::openat(to, name, flags, Mode::RUSR)?);
-        io::copy(&mut &file, &mut copy)?;
-        let copy = OwnedFd::from(copy);
-        make_like(&copy, &found)?;
-        let mut rights = [0; 64];
-        if let Ok(length) = rustix::fs::fgetxattr(&file, c"security.capability", &mut rights) {
-            let _ = rustix::fs::fsetxattr(&copy, c"security.capability", &rights[..length], XattrFlags::empty());
+        // Names that share a file in the source share its copy: a busybox system has hundreds of names for one program.
+        let identity = (found.st_dev, found.st_ino);
+        if let (Some(snapshot), Some(first)) = (self.snapshot, self.copies.get(&identity))
+            && rustix::fs::linkat(snapshot, first, to, name, AtFlags::empty()).is_ok()
+        {
+            return Ok(());
+        }
+        copy_file(&file, &found, to, name)?;
+        if found.st_nlink > 1 {
+            self.copies.insert(identity, path.to_owned());
         }
         Ok(())
     }
@@ -254,6 +266,26 @@ impl Walk<'_> {
 
 fn folder(above: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
     crate::folders::caches::open(above, name)
+}
+
+/// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.
+fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let mut copy = File::from(rustix::fs::openat(directory, name, flags, Mode::RUSR)?);
+    let metadata = file.metadata()?;
+    if metadata.blocks() * 512 >= metadata.len() {
+        io::copy(&mut file, &mut copy)?;
+    } else if rustix::fs::ioctl_ficlone(&copy, file).is_err() {
+        // A sparse file such as /var/log/lastlog can be larger than the disk.
+        copy_content(file, &copy, metadata.len())?;
+    }
+    let copy = OwnedFd::from(copy);
+    make_like(&copy, found)?;
+    let mut capabilities = [0; 64];
+    if let Ok(length) = rustix::fs::fgetxattr(file, c"security.capability", &mut capabilities) {
+        let _ = rustix::fs::fsetxattr(&copy, c"security.capability", &capabilities[..length], XattrFlags::empty());
+    }
+    Ok(())
 }
 
 /// Gives a file or folder the owner, mode and time of another.

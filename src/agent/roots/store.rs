@@ -46,6 +46,9 @@ pub(crate) struct Template {
     /// What its source was then (see `source::fingerprint`).
     pub(super) fingerprint: String,
     pub(super) is_of_host: bool,
+    /// `true` if nothing but packaged files is hard-linked to the source. Release 0.1.0 linked other files too, and omits this field.
+    #[serde(default)]
+    pub(super) links_only_packages: bool,
     /// Of `prepare`: how long it took, and the first of the ids that own what it has left.
     pub(super) prepared: Option<(Duration, u32)>,
 }

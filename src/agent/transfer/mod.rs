@@ -37,6 +37,7 @@ mod tests;
 
 pub use helper::Task;
 pub(crate) use helper::{RESULTS_LIMIT_VARIABLE, run, to_text, to_word};
+pub(crate) use place::copy_content;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 

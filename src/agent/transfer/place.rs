@@ -271,7 +271,7 @@ pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<(
 }
 
 /// Copies content and leaves out holes.
-fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
+pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
     let (mut at, mut bytes) = (0, vec![0; limits::DATA]);
     while at < size {
         // Where the file system does not know its holes, all is content.

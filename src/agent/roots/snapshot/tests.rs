@@ -122,3 +122,31 @@ fn only_what_people_change_makes_a_snapshot_stale() {
         assert!(seen.insert(made.walk(None).fingerprint), "{file}");
     }
 }
+
+#[test]
+fn overwriting_an_unpackaged_program_leaves_the_snapshot_unchanged() {
+    let Some(made) = made() else { return };
+    let programs = ["usr/local/bin/tool", "opt/app/tool", "usr/bin/unpackaged"];
+    let large_program = format!("\x7fELF{}", " ".repeat(1 << 20));
+    programs.iter().for_each(|program| made.write(program, &large_program, 0o755));
+    made.walk(Some(&made.snapshot()));
+    programs.iter().for_each(|program| made.write(program, "overwritten", 0o755));
+    assert_eq!(made.with("overwritten"), "");
+}
+
+#[test]
+fn a_snapshot_of_a_directory_is_a_copy_that_keeps_hard_links_and_holes() {
+    let Some(made) = made() else { return };
+    fs::hard_link(made.host("usr/bin/tool"), made.host("opt/app/alias")).unwrap();
+    let sparse = File::create(made.host("var/log/lastlog")).unwrap();
+    sparse.write_all_at(b"end", 64 << 20).unwrap();
+    let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
+    System::folder(&made.host("")).walk(Some(&made.snapshot()), &control).unwrap();
+
+    made.write("usr/bin/tool", "overwritten", 0o755);
+    let copied = |path: &str| fs::metadata(made.snapshot().join(path)).unwrap();
+    assert_eq!(fs::read_to_string(made.snapshot().join("usr/bin/tool")).unwrap(), "harmless");
+    assert_eq!(copied("usr/bin/tool").ino(), copied("opt/app/alias").ino());
+    assert_eq!(copied("var/log/lastlog").len(), (64 << 20) + 3);
+    assert!(copied("var/log/lastlog").blocks() < 1000);
+}
