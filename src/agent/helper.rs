@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use remuda_daemon::log;
@@ -17,7 +17,7 @@ use remuda_daemon::log;
 use crate::os::cgroup::Cgroup;
 use crate::os::inherited::begin_anew;
 use crate::os::signals::catch_ignored;
-use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, root, sweep, trial};
+use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, interpreter, root, sweep, trial};
 use crate::{sandbox, supervisor, transfer};
 
 /// What a program does when its first argument is [`HIDDEN`]; call it before anything else, above all before threads.
@@ -114,6 +114,10 @@ fn become_command(command: &[OsString], env: Env<'_>) -> ExitCode {
         command.env_clear().envs(env);
     }
     let error = command.args(arguments).exec();
-    log::say(&format!("{}: {error}", program.display()));
+    let search_path = env.map_or_else(|| std::env::var_os("PATH"), |env| env.get("PATH").map(OsString::from));
+    match interpreter::explain(&error, program, search_path.as_deref(), Path::new(".")) {
+        Some(explanation) => log::say(&format!("{} {explanation}", program.display())),
+        None => log::say(&format!("{}: {error}", program.display())),
+    }
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE })
 }

@@ -151,6 +151,13 @@ fn a_detached_job_needs_nobody() -> Result<()> {
             "typo\nremuda: the job could not be started: NOT_FOUND{}\n127\nremuda: the job could not be started: NOT_FOUND{}\n127\n",
         ),
         (
+            "a program that is there, without its interpreter",
+            "echo '#!/opt/missing/perl' > tool; chmod +x tool; remuda run . -- ./tool; echo $?
+            remuda acquire --wait 20s -- sh -c 'remuda cp tool :; remuda exec -- ./tool; echo $?' 2>&1 | tail -n 2",
+            "remuda: {}NOT_FOUND: ./tool needs the interpreter /opt/missing/perl, which does not exist on the worker\n127\n\
+             remuda: {}NOT_FOUND: ./tool needs the interpreter /opt/missing/perl, which does not exist on the worker\n127\n",
+        ),
+        (
             "`fetch` waits for the end, and replaces nothing that was changed here meanwhile",
             "remuda run . -d --job late --fetch README --fetch nosuch -- sh -c 'until [ -e go ]; do sleep 0.05; done; echo job > README'
             sleep 0.1; echo mine > README; remuda fetch late > said 2>&1 & remuda exec late -- touch go; wait $!; echo $?; cat README README.late; grep -c nosuch said",

@@ -47,6 +47,12 @@ fn a_template_comes_from_a_folder_an_archive_or_an_image() -> Result<()> {
             "archive\nimage\n2\n",
         ),
         (
+            "a program of the host names the dynamic loader that the root lacks, also with an argument that is not UTF-8",
+            "cp /bin/true tool; remuda run . --wait 20s -- ./tool; echo $?
+            remuda run . --wait 20s -- ./tool $'\\xe9' 2>&1 | grep -c 'needs the dynamic loader'",
+            "remuda: {}NOT_FOUND: ./tool needs the dynamic loader /lib{}, which does not exist on the worker\n127\n1\n",
+        ),
+        (
             "what is no root says why, and jobs keep theirs",
             "mkdir ~/saved; touch ~/saved/manifest.json; tar -C ~/saved -cf ~/saved.tar .; echo text > ~/text
             for from in saved.tar saved/.. text missing; do set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*has failed: root/root/' | cut -c 1-200; done; job 'echo works'

@@ -42,6 +42,11 @@ pub(crate) enum InitMessage {
         /// The system's number.
         errno: i32,
     },
+    /// The job's program exists, but its interpreter or dynamic loader does not.
+    MissingInterpreter {
+        /// See `interpreter::explain`.
+        explanation: String,
+    },
     /// What the job was to run in could not be made.
     Uncontained {
         /// What was tried, and what the system said.
@@ -117,6 +122,12 @@ pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Resu
             // Escaping at most doubles it.
             let words = words.chars().take(limits::MESSAGE / 16).collect();
             cut = InitMessage::Uncontained { words, passes: *passes };
+            &cut
+        }
+        InitMessage::MissingInterpreter { explanation } => {
+            cut = InitMessage::MissingInterpreter {
+                explanation: explanation.chars().take(limits::MESSAGE / 8).collect(),
+            };
             &cut
         }
         message => message,

@@ -116,7 +116,10 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
         let _ = own.enter();
     }
     let child = child.map_err(|error| match error.raw_os_error() {
-        Some(errno) => InitMessage::Refused { errno },
+        Some(errno) => match spec.explain_missing_interpreter(&error) {
+            Some(explanation) => InitMessage::MissingInterpreter { explanation },
+            None => InitMessage::Refused { errno },
+        },
         None => uncontained(error),
     })?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);

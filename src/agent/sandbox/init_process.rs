@@ -140,6 +140,7 @@ fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)>
 fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     let (words, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),
+        Some(InitMessage::MissingInterpreter { explanation }) => return SpawnError::MissingInterpreter(explanation),
         Some(InitMessage::Uncontained { words, passes }) => (words, passes),
         Some(InitMessage::Started | InitMessage::Ended { .. } | InitMessage::Childless) | None => {
             ("the namespaces' first process ended".to_owned(), was_killed)
@@ -211,6 +212,7 @@ mod tests {
     fn what_may_pass_inside_may_pass_outside() {
         let passes = |message, was_killed| match refusal(message, was_killed) {
             SpawnError::Command(error) | SpawnError::Containment(error) => trial::may_pass(&error),
+            SpawnError::MissingInterpreter(explanation) => panic!("{explanation}"),
         };
         let (theirs, line) = channel::pair().unwrap();
         for sent in [true, false] {

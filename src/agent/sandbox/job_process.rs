@@ -109,6 +109,8 @@ impl JobPipes {
 pub(crate) enum SpawnError {
     /// Its command could not be executed.
     Command(io::Error),
+    /// The program exists, but its interpreter or dynamic loader does not. The text continues a sentence after the program's name.
+    MissingInterpreter(String),
     /// What it was to run in could not be made.
     Containment(io::Error),
 }

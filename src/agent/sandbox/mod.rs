@@ -20,6 +20,7 @@
 //!
 //! Never here: records, output; what a host can do is found out in `trial`.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -35,6 +36,7 @@ mod channel;
 mod in_place;
 mod init;
 mod init_process;
+pub(crate) mod interpreter;
 mod job_defaults;
 mod job_process;
 pub(crate) mod keyrings;
@@ -110,6 +112,16 @@ impl ProcessSpec {
         });
         spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that was to start the job has failed")))
     }
+
+    /// Names the missing interpreter or loader, if that is why [`Self::spawn`] failed with `error`.
+    fn explain_missing_interpreter(&self, error: &io::Error) -> Option<String> {
+        let program = OsStr::new(self.command.first()?);
+        let explain = || interpreter::explain(error, program, self.env.get("PATH").map(OsStr::new), &self.work);
+        let Some(uid) = self.containment.user() else { return explain() };
+        // The job chooses the path, so the file is read with the job's permissions, on a thread that has given up ours.
+        let explain_as_job = || privileges::become_user(uid, &self.containment.groups).ok().and_then(|()| explain());
+        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, explain_as_job).ok()?.join().ok()?)
+    }
 }
 
 /// Starts a job. Must be called once, from a process that does nothing else.
@@ -139,7 +151,9 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         log::say(&format!("the supervisor stays in the job's group: {error}"));
     }
     child.map(SpawnedJob::Here).map_err(|error| match error.raw_os_error() {
-        Some(_) => SpawnError::Command(error),
+        Some(_) => {
+            spec.explain_missing_interpreter(&error).map_or(SpawnError::Command(error), SpawnError::MissingInterpreter)
+        }
         None => SpawnError::Containment(error),
     })
 }

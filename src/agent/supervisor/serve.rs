@@ -241,7 +241,10 @@ impl Supervisor {
         match message {
             InitMessage::Ended { code, signal } => self.ended(*code, *signal),
             InitMessage::Childless => self.childless = self.exited,
-            InitMessage::Started | InitMessage::Refused { .. } | InitMessage::Uncontained { .. } => {}
+            InitMessage::Started
+            | InitMessage::Refused { .. }
+            | InitMessage::MissingInterpreter { .. }
+            | InitMessage::Uncontained { .. } => {}
         }
     }
 
@@ -266,6 +269,7 @@ impl Supervisor {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
+            SpawnError::MissingInterpreter(explanation) => (NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
             SpawnError::Command(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
             SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {lacks}: {error}")),
         };

@@ -5,6 +5,7 @@
 //!
 //! Never here: jobs; each has an init of its own, see `enter`.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
@@ -24,7 +25,7 @@ use super::{GROUP, HOME, IDS, RootSpec, SPEC, Tried as _, WORK, enter, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
 use crate::os::signals::catch_ignored;
-use crate::sandbox::unshare;
+use crate::sandbox::{interpreter, unshare};
 
 /// All that it says to the maker if the root is ready. Anything else is why not.
 pub(super) const READY: &str = "ready";
@@ -180,7 +181,14 @@ async fn start(spec: &RootSpec) -> io::Result<()> {
     let mut command = Command::new(program);
     command.args(arguments).envs(&spec.env).process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
-    let mut child = tokio::process::Command::from(command).spawn().tried(format_args!("root.start: {program}"))?;
+    let spawned = tokio::process::Command::from(command).spawn();
+    let search_path = spec.env.get("PATH").map(OsStr::new);
+    if let Err(error) = &spawned
+        && let Some(explanation) = interpreter::explain(error, OsStr::new(program), search_path, Path::new("."))
+    {
+        return Err(io::Error::other(format!("root.start: {program} {explanation}")));
+    }
+    let mut child = spawned.tried(format_args!("root.start: {program}"))?;
     let how = match tokio::time::timeout(limits::START, child.wait()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(status) => format!("has failed ({})", status?),

@@ -30,12 +30,27 @@ if [ -n "$2" ]; then umask "$2"; fi
 case $3 in
   */*)
     if [ ! -e "$3" ]; then cannot 'ENOENT program: no such program'; fi
-    if [ -d "$3" ] || [ ! -x "$3" ]; then cannot 'EACCES program: not executable'; fi ;;
-  *) command -v "$3" > /dev/null 2>&1 || cannot 'ENOENT program: no such program' ;;
+    if [ -d "$3" ] || [ ! -x "$3" ]; then cannot 'EACCES program: not executable'; fi
+    remuda_file=$3 ;;
+  *) remuda_file=$(command -v "$3" 2> /dev/null) || cannot 'ENOENT program: no such program' ;;
+esac
+remuda_line= remuda_blanks=' \t'
+case $remuda_file in
+  */*) if [ -f "$remuda_file" ] && [ -r "$remuda_file" ]; then read -r remuda_line < "$remuda_file"; fi ;;
+esac
+case $remuda_line in
+  '#!'*)
+    remuda_line=${remuda_line#??}
+    remuda_line=${remuda_line#"${remuda_line%%[!"$remuda_blanks"]*}"}
+    remuda_line=${remuda_line%%["$remuda_blanks"]*}
+    if [ -n "$remuda_line" ] && [ ! -e "$remuda_line" ]; then cannot "ENOENT interpreter: $remuda_line"; fi ;;
 esac
 shift 3
 exec "$@"
 """
+
+# The exit status of a shell that cannot find a file that it needs to run a command.
+NOT_FOUND_STATUS = 127
 
 # Why arguments of `subprocess.Popen` are refused unless they ask for nothing.
 NO_FILES = "open files of this process do not exist on the worker: use `stdin`, or `upload`"
@@ -131,9 +146,20 @@ class Command:
     def status(self, ended: ExitStatus) -> int:
         """Give the status as `subprocess` has it, or raise what that raises where a program cannot be started."""
         if self._complaint and self._complaint.is_made:
-            number, subject, words = self._complaint.said.decode().split(" ", 3)[1:]
+            said = self._complaint.said.decode(errors="replace").partition(" ")[2]
+            if said.startswith(":"):
+                # The checks passed but `exec` failed, so this is the shell's own message.
+                if ended.code == NOT_FOUND_STATUS:
+                    words = f"{self._program} needs a dynamic loader or interpreter that does not exist on the worker"
+                    raise FileNotFoundError(errno.ENOENT, words, self._program)
+                raise PermissionError(errno.EACCES, f"not executable on the worker{said.rstrip()}", self._program)
+            number, subject, words = said.split(" ", 2)
+            if subject == "interpreter:":
+                raise FileNotFoundError(errno.ENOENT, _missing_interpreter(self._program, words), self._program)
             file = self._folder if subject == "folder:" else self._program
             raise OSError(getattr(errno, number), f"{words} on the worker", file)
+        if ended.failure.startswith(f"NOT_FOUND: {self._started} needs "):
+            raise FileNotFoundError(errno.ENOENT, ended.failure.removeprefix("NOT_FOUND: "), self._started)
         if ended.failure.startswith("NOT_FOUND"):
             raise FileNotFoundError(errno.ENOENT, "no such program on the worker", self._started)
         if ended.failure.startswith("NOT_EXECUTABLE"):
@@ -166,6 +192,13 @@ class _Complaint:
         said, self.said = self.said, b""
         if said and self.sink:
             await self.sink.write(said)
+
+
+def _missing_interpreter(program: str, interpreter: str) -> str:
+    """Describe a missing interpreter in the same words as the agent."""
+    advice = "; convert the script's Windows (CRLF) line endings to LF" if interpreter.endswith("\r") else ""
+    shown = interpreter.replace("\r", "\\r")
+    return f"{program} needs the interpreter {shown}, which does not exist on the worker{advice}"
 
 
 def _check_local(given: Mapping[str, object]) -> None:

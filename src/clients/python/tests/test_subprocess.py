@@ -6,6 +6,7 @@ import io
 import json
 import os
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -398,6 +399,24 @@ def test_a_slow_reader_holds_up_a_command(worker):
         assert len(process._inner.running.out.unread) < 8 << 20
 
 
+@pytest.mark.parametrize("cwd", [None, "."])
+@pytest.mark.parametrize(
+    ("line", "message"), [("#! /missing/perl -w", "interpreter /missing/perl,"), ("#!/bin/sh\r", "/bin/sh.r,.*CRLF")]
+)
+def test_a_missing_interpreter_is_named(worker, cwd, line, message):
+    worker.run("cat > tool; chmod +x tool", shell=True, input=f"{line}\n".encode(), check=True)
+    with pytest.raises(FileNotFoundError, match=message):
+        worker.run(["./tool"], cwd=cwd)
+
+
+@pytest.mark.parametrize(("cwd", "message"), [(None, "dynamic loader /lib.*/no-"), (".", "dynamic loader")])
+def test_a_missing_dynamic_loader_is_reported(worker, cwd, message):
+    program = Path("/bin/true").read_bytes().replace(b"/ld-", b"/no-", 1)
+    worker.run("cat > tool; chmod +x tool", shell=True, input=program, check=True)
+    with pytest.raises(FileNotFoundError, match=message):
+        worker.run(["./tool"], cwd=cwd)
+
+
 def test_what_cannot_be_started_is_told_to_whoever_waits_or_reads(worker):
     process = worker.start(["no-such-program"], stdout=PIPE)
     for call in (process.stdout.read, process.wait, process.poll, process.communicate, process.readline):
@@ -477,3 +496,18 @@ def test_any_shell_goes_to_a_folder(shell, folder, program, said):
     except FileNotFoundError:
         pytest.skip(f"there is no {shell}")
     assert (done.stdout, done.returncode) == (said, 127 if said.startswith("M") else 0)
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash", "dash", "busybox sh"])
+@pytest.mark.parametrize("program", ["./tool", "tool"])
+@pytest.mark.parametrize(
+    ("line", "said"), [("#!\t /missing/perl\t-w", "M ENOENT interpreter: /missing/perl"), ("#! /bin/sh -e", "ran\n")]
+)
+def test_any_shell_names_a_missing_interpreter(shell, program, line, said, tmp_path):
+    if not shutil.which(shell.split()[0]):
+        pytest.skip(f"there is no {shell}")
+    (tmp_path / "tool").write_text(f"{line}\necho ran\n")
+    (tmp_path / "tool").chmod(0o755)
+    command = [*shell.split(), "-c", _command.ELSEWHERE, "M ", tmp_path, "", program, program]
+    env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    assert subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env=env).stdout == said
