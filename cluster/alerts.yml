@@ -57,7 +57,15 @@ groups:
         annotations:
           summary: The leader alone reports what is wrong, and Prometheus does not reach it. Let it scrape every replica.
 
-      # Every replica reports all pools.
+      # Every replica reports all pools. The workers are retried every minute, so a short outage ends before this fires.
+      - alert: RemudaPoolOutage
+        expr: max by (job, namespace, pool) (remuda_pool_outage) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Most workers of {{ $labels.pool }} fail the same check. `remuda needs` names it.'
+
       - alert: RemudaWorkersInMaintenance
         expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="MAINTENANCE"}[5m])) > 0
         for: 1h

@@ -185,6 +185,21 @@ tests:
             exp_annotations:
               summary: NO_SPARE failed. `remuda cluster status --check` says what helps.
 
+  # A probed service is down for two minutes, and later for ten.
+  - interval: 1m
+    input_series:
+      - series: 'remuda_pool_outage{job="remuda", instance="r1", pool="ci"}'
+        values: '1 1 0 0 0 1+0x10 0'
+    alert_rule_test:
+      - {alertname: RemudaPoolOutage, eval_time: 4m}
+      - alertname: RemudaPoolOutage
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: remuda, pool: ci, severity: critical}
+            exp_annotations:
+              summary: Most workers of ci fail the same check. `remuda needs` names it.
+      - {alertname: RemudaPoolOutage, eval_time: 17m}
+
   # What can wait is reported when it has waited.
   - interval: 1m
     input_series:

@@ -121,6 +121,7 @@ impl Place {
             probe: "fit".into(),
         };
         place.must(Command::Bootstrap(bootstrap));
+        place.must(Command::RaiseFeatureLevel { level: remuda_registry::limits::FEATURE_LEVEL });
         place.must(Command::CreatePool { pool, spec: Box::new(spec), actor });
         place.must(Command::OpenSession(Box::new(opening(worker))));
         let row = place.row();

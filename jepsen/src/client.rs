@@ -352,6 +352,7 @@ impl Worker {
             secret: held.secret.to_vec(),
             outcome: v1::JobOutcome::Success.into(),
             exit_code: None,
+            not_started: false,
             request: None,
         };
         self.invoke(&call)?;

@@ -68,7 +68,7 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
     let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
         Ok(path) => path,
         Err(failure) => {
-            client.begin_return(&key, JobOutcome::Success).await?;
+            client.return_unused(&key).await?;
             return Err(failure);
         }
     };
@@ -130,7 +130,7 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
     if let Err(failure) = write_all(&held) {
         for (key, _) in &held {
             // One that fails becomes free when its lease runs out.
-            let _ = client.begin_return(key, JobOutcome::Success).await;
+            let _ = client.return_unused(key).await;
         }
         return Err(failure);
     }

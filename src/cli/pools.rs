@@ -121,6 +121,9 @@ async fn update(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> 
     output::answer(context.output, &answer, &sentence)
 }
 
+/// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
+const AVAILABILITY_LEVEL: u32 = 4;
+
 /// Refuses settings that the cluster does not have.
 pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
@@ -129,6 +132,12 @@ pub(crate) async fn check_known(client: &Client, spec: &v1::PoolSpec) -> Result<
     let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
     if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
         cluster::check_level(client, setting, CACHES_LEVEL).await?;
+    }
+    if spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations) {
+        cluster::check_level(client, "faults.advisory_declarations", AVAILABILITY_LEVEL).await?;
+    }
+    if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
+        cluster::check_level(client, "breaker.suspend_probes = false", AVAILABILITY_LEVEL).await?;
     }
     if spec.cache_bytes == 0 { Ok(()) } else { cluster::check_level(client, "cache_bytes", CACHES_LEVEL).await }
 }

@@ -158,7 +158,9 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     // Meanwhile `remuda exec` and `remuda shell` find it.
     let stored = StoredLease::new(lease.key());
     let terms = Terms::of(&client, lease.worker());
-    let end = terms.bind(execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals)).await;
+    let mut start_attempted = false;
+    let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
+    let end = terms.bind(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
         return detached(&lease, report).await;
@@ -179,7 +181,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
     let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
-    let returned = give_back(&client, &lease, (outcome, exit_code), wait, &mut signals).await;
+    let result = start_attempted.then_some((outcome, exit_code));
+    let returned = give_back(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
         && let Some(stopped) = terms::stopped(&client, lease.key()).await
     {
@@ -254,15 +257,23 @@ fn say_given_up(worker: &WorkerId) {
 
 /// Returns the worker. A signal ends the wait and is given back: before the commit it takes a second one, since without
 /// the return the worker stays away until its lease ends.
+///
+/// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
 async fn give_back(
     client: &Client,
     lease: &Lease,
-    (outcome, exit_code): (JobOutcome, Option<u8>),
+    result: impl Into<Option<(JobOutcome, Option<u8>)>>,
     wait: Wait,
     signals: &mut Signals,
 ) -> Result<Option<i32>, Failure> {
     let worker = lease.worker();
-    let mut begun = pin!(client.begin_return_of(lease.key(), outcome, exit_code));
+    let result = result.into();
+    let mut begun = pin!(async {
+        match result {
+            Some((outcome, exit_code)) => client.begin_return_of(lease.key(), outcome, exit_code).await,
+            None => client.return_unused_or(lease.key(), JobOutcome::Failure).await,
+        }
+    });
     let name = tokio::select! {
         name = &mut begun => name?,
         _ = signals.next() => {
@@ -317,11 +328,14 @@ struct JobCommand {
 }
 
 /// Sends the project, and runs the command. None: it was to be detached, and the agent has taken it over.
+///
+/// Sets `start_attempted` before it asks the agent to start the command.
 async fn execute(
     client: &Client,
     lease: Lease,
     (job, files, detach): (JobCommand, &mut Files, bool),
     signals: &mut Signals,
+    start_attempted: &mut bool,
 ) -> Result<Option<End>, Failure> {
     let sent = match files.send((client, &lease), signals).await {
         Err(Failure::Interrupted) => return Ok(Some(End::Signalled(signals.first(), None))),
@@ -330,6 +344,7 @@ async fn execute(
     tell(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
     let execution = client.execution(lease.key())?.in_folder(files.folder()).without_cache(files.no_cache);
     let execution = Arc::new(merged_if_one(execution));
+    *start_attempted = true;
     if detach {
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,

@@ -244,7 +244,8 @@ impl Tabular for v1::ListJobKeysResponse {
         let row = |k: &v1::JobKey| {
             let blocked = if terminal::shows_results() { "blocked" } else { "fenced" };
             let fenced = if k.fenced { blocked } else { "counted" };
-            vec![k.key.clone(), fenced.to_owned(), k.workers.join(" ")]
+            let name = if k.team.is_empty() { k.key.clone() } else { format!("{}/{}", k.team, k.key) };
+            vec![name, fenced.to_owned(), k.workers.join(" ")]
         };
         rows(&["JOB KEY", "IS", "LEFT DIRTY"], self.job_keys.iter().map(row))
     }

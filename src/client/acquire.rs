@@ -241,7 +241,7 @@ impl Client {
         let others: Vec<_> = leases.iter().filter(|lease| lease.standing().ended.is_none()).collect();
         others.iter().for_each(|lease| self.let_go(lease));
         for lease in others {
-            let _ = self.begin_return(lease.key(), v1::JobOutcome::Success).await;
+            let _ = self.return_unused(lease.key()).await;
         }
         // The claim came too late: the cluster took the worker back, and the wait goes on.
         Err(if wait.is_zero() {

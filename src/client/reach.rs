@@ -240,7 +240,7 @@ struct UnusedLease {
     client: Client,
     lease: Lease,
     settled: bool,
-    /// What is said of the worker where it is returned.
+    /// The outcome that a cluster below feature level 4 records when the worker is returned.
     outcome: JobOutcome,
 }
 
@@ -263,7 +263,7 @@ impl UnusedLease {
         if !self.is_held() {
             return;
         }
-        let returning = self.client.begin_return(self.lease.key(), self.outcome);
+        let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
         if !matches!(tokio::time::timeout(limits::RETURN, returning).await, Ok(Ok(_))) {
             tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease runs out");
             self.client.let_go(&self.lease);
@@ -281,7 +281,7 @@ impl Drop for UnusedLease {
         // Outside a runtime nothing can be sent any more; the lease runs out.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let (client, key, outcome) = (self.client.clone(), self.lease.key().clone(), self.outcome);
-            runtime.spawn(async move { client.begin_return(&key, outcome).await });
+            runtime.spawn(async move { client.return_unused_or(&key, outcome).await });
         }
     }
 }

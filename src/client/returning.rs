@@ -115,15 +115,29 @@ impl Client {
         outcome: JobOutcome,
         exit_code: Option<u8>,
     ) -> Result<String, WorkerReturnError> {
-        let request = v1::ReturnWorkerRequest {
-            worker: key.worker.to_string(),
-            job_id: key.job.to_string(),
-            epoch: key.epoch,
-            secret: key.secret.bytes().to_vec(),
-            outcome: outcome.into(),
-            request: None,
-            exit_code: exit_code.map(u32::from),
-        };
+        let exit_code = exit_code.map(u32::from);
+        self.send_return(key, v1::ReturnWorkerRequest { exit_code, ..return_request(key, outcome) }).await
+    }
+
+    /// Like [`Client::begin_return`], for a worker on which nothing was started. The lease counts neither for nor against the
+    /// worker, and the job is listed as stopped. A cluster below feature level 4 records a success.
+    ///
+    /// # Errors
+    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    pub async fn return_unused(&self, key: &LeaseKey) -> Result<String, WorkerReturnError> {
+        self.return_unused_or(key, JobOutcome::Success).await
+    }
+
+    /// Like [`Client::return_unused`], but a cluster below feature level 4 records `fallback`, which must be `Success` or
+    /// `Failure`.
+    ///
+    /// # Errors
+    /// See [`WorkerReturnError`]; errors of the cleaning are not reported here.
+    pub async fn return_unused_or(&self, key: &LeaseKey, fallback: JobOutcome) -> Result<String, WorkerReturnError> {
+        self.send_return(key, v1::ReturnWorkerRequest { not_started: true, ..return_request(key, fallback) }).await
+    }
+
+    async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
         match self.write_with(Patience::within(limits::COMMIT), request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
@@ -189,6 +203,17 @@ impl Client {
                 return Ok(ret);
             }
         }
+    }
+}
+
+fn return_request(key: &LeaseKey, outcome: JobOutcome) -> v1::ReturnWorkerRequest {
+    v1::ReturnWorkerRequest {
+        worker: key.worker.to_string(),
+        job_id: key.job.to_string(),
+        epoch: key.epoch,
+        secret: key.secret.bytes().to_vec(),
+        outcome: outcome.into(),
+        ..Default::default()
     }
 }
 

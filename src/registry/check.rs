@@ -52,6 +52,7 @@ impl State {
         self.check_returns()?;
         self.check_waiters()?;
         self.check_job_keys()?;
+        self.check_failure_records()?;
         self.check_outcomes()?;
         self.check_marks()
     }

@@ -185,7 +185,7 @@ pub enum Command {
     UnfenceJobKey {
         /// The pool.
         pool: PoolId,
-        /// The key.
+        /// `TEAM/KEY` for one team's key, or `KEY` for that key in every team.
         key: Arc<str>,
         /// Who asks.
         actor: Arc<str>,
@@ -328,6 +328,7 @@ impl Command {
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
             Self::StopJob { .. } | Self::VisitJob { .. } | Self::DescribeJob { .. } => limits::JOBS_LEVEL,
             Self::AskToMakeWay { .. } => limits::SHARING_LEVEL,
+            Self::BeginReturn { outcome: JobOutcome::NotStarted, .. } => limits::AVAILABILITY_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
             Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,

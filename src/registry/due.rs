@@ -12,7 +12,7 @@
 //! Invariants
 //! * Applying its answer, and again until it is empty, comes to an end: each command removes its own cause.
 //! * The order is: pending grants, deleted pools, admissions, deadlines by their time, jobs that are to make way, workers of
-//!   suspended probes, trims; so every replica and every test sees the same list. Where it is cut, trims wait.
+//!   suspended probes and of outages, trims; so every replica and every test sees the same list. Where it is cut, trims wait.
 //!
 //! Never here: a clock, a decision that depends on the caller.
 
@@ -62,6 +62,7 @@ pub fn due(state: &State) -> Vec<Command> {
     let asking = state.index.shares.keys().filter(|pool| state.next_to_ask(pool).is_some());
     commands.extend(asking.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     suspended_probes(state, &mut commands);
+    outage_retries(state, &mut commands);
     trims(state, &mut commands);
     commands.truncate(limits::DUE_MAX);
     commands
@@ -109,6 +110,15 @@ fn suspended_probes(state: &State, commands: &mut Vec<Command>) {
             let token = state.worker(worker).expect("the index lists only workers that exist").token;
             commands.push(Command::RetryWorker { worker: worker.clone(), token });
         }
+    }
+}
+
+/// Retries the workers that began a long backoff, or gave up, before their failure turned out to be a pool outage.
+fn outage_retries(state: &State, commands: &mut Vec<Command>) {
+    let workers = state.pool_checks.iter().filter_map(|(pool, _)| state.delayed_in_outage(pool)).flatten();
+    for worker in workers.take(limits::DUE_MAX) {
+        let token = state.worker(worker).expect("the index lists only workers that exist").token;
+        commands.push(Command::RetryWorker { worker: worker.clone(), token });
     }
 }
 

@@ -206,6 +206,24 @@ pub enum Fact {
         /// The mark.
         mark: Revision,
     },
+    /// More than half of a pool's workers are failing their checks for the same reason.
+    PoolOutageBegan {
+        /// The pool.
+        pool: PoolId,
+        /// The reason for which the workers are in Maintenance.
+        cause: MaintenanceReason,
+        /// The number of failing workers.
+        workers: u64,
+        /// The number of workers in the pool that are not Retired.
+        of: u64,
+    },
+    /// At most half of the pool's workers are still failing for the reason that caused an outage.
+    PoolOutageEnded {
+        /// The pool.
+        pool: PoolId,
+        /// The reason that caused the outage.
+        cause: MaintenanceReason,
+    },
 }
 
 /// A transition of a worker.

@@ -21,7 +21,7 @@ use crate::sharing::index::ShareIndex;
 use crate::time::LogTime;
 use crate::waiter::{Place, QueueKey, Waiter};
 use crate::warm::WarmIndex;
-use crate::worker::{Cause, Offer, RetiredReason, StateKind, Worker, WorkerState};
+use crate::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
 
 /// Whose deadline it is, where it is not a worker's.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +77,12 @@ pub(crate) struct PoolIndex {
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
     /// Workers that are served and in Maintenance for one probe alone, by that probe.
     pub(crate) failed_probes: BTreeMap<Arc<str>, BTreeSet<WorkerId>>,
+    /// The number of rows in `State::failed_checks`, by cause.
+    pub(crate) failing: BTreeMap<MaintenanceReason, u64>,
+    /// Workers by their [`Worker::delayed_retry_cause`].
+    pub(crate) delayed_retries: BTreeMap<MaintenanceReason, BTreeSet<WorkerId>>,
+    /// The number of quarantined workers that are not Retired.
+    pub(crate) quarantined: u64,
     /// Workers that do not come back by themselves, by what keeps them, since when.
     pub(crate) absent: BTreeMap<Absence, BTreeSet<(LogTime, Arc<str>)>>,
     pub(crate) warm: WarmIndex,
@@ -125,6 +131,8 @@ struct RareKeys {
     /// The probes and steps for which it went to Maintenance; none of a worker that is out of use for ever.
     strikes: Strikes<Culprit>,
     failed_probe: Option<Arc<str>>,
+    delayed_retry: Option<MaintenanceReason>,
+    quarantined: bool,
     absence: Option<(Absence, LogTime)>,
 }
 
@@ -182,6 +190,8 @@ impl RareKeys {
         let keys = Self {
             strikes: if retired { Strikes::new() } else { worker.failures().culprits.clone() },
             failed_probe: worker.failed_probe().cloned(),
+            delayed_retry: worker.delayed_retry_cause(),
+            quarantined: !retired && worker.failures().quarantined,
             absence: Absence::of(worker),
         };
         (keys != Self::default()).then(|| Box::new(keys))
@@ -385,6 +395,14 @@ impl PoolIndex {
                 self.failed_probes.remove(probe);
             }
         }
+        if let Some(cause) = &keys.delayed_retry {
+            let workers = self.delayed_retries.get_mut(cause).expect("every delayed retry is listed");
+            workers.remove(id);
+            if workers.is_empty() {
+                self.delayed_retries.remove(cause);
+            }
+        }
+        self.quarantined -= u64::from(keys.quarantined);
         if let Some((absence, since)) = &keys.absence {
             let workers = self.absent.get_mut(absence).expect("every absence is listed");
             workers.remove(&(*since, id.name.clone()));
@@ -427,6 +445,10 @@ impl PoolIndex {
         if let Some(probe) = &keys.failed_probe {
             self.failed_probes.entry(probe.clone()).or_default().insert(id.clone());
         }
+        if let Some(cause) = &keys.delayed_retry {
+            self.delayed_retries.entry(cause.clone()).or_default().insert(id.clone());
+        }
+        self.quarantined += u64::from(keys.quarantined);
         if let Some((absence, since)) = &keys.absence {
             self.absent.entry(absence.clone()).or_default().insert((*since, id.name.clone()));
         }

@@ -86,6 +86,9 @@ impl JobEnd {
             _ => {}
         }
         match (cause, told) {
+            (_, (Some(JobOutcome::NotStarted), _)) => {
+                Self::Stopped { actor: lease.holder.clone(), reason: "nothing was started".into() }
+            }
             (Cause::Returned, (Some(JobOutcome::Success), Some(0 | UNREAD))) => Self::Succeeded,
             (Cause::Returned, (Some(JobOutcome::DoNotReuse), Some(0))) => Self::Succeeded,
             (Cause::Returned, (_, Some(_))) => Self::Failed,

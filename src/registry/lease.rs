@@ -60,6 +60,9 @@ pub enum JobOutcome {
     Broken,
     /// The worker must not be used again, whatever became of the job.
     DoNotReuse,
+    /// The holder started nothing, so the lease counts neither for nor against the worker. Requires
+    /// [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL).
+    NotStarted,
 }
 
 /// What a job, or its holder, says of its worker beyond how the job ended. The later outweighs the earlier.
@@ -75,7 +78,7 @@ impl JobOutcome {
     /// What the outcome declares of the worker.
     pub const fn declares(self) -> Option<Declaration> {
         match self {
-            Self::Success | Self::Failure => None,
+            Self::Success | Self::Failure | Self::NotStarted => None,
             Self::Broken => Some(Declaration::Broken),
             Self::DoNotReuse => Some(Declaration::DoNotReuse),
         }

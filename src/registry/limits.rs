@@ -102,7 +102,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// The feature level of a new group. It never changes: the first entry of a log must give the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build knows.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 /// From this feature level on the voters of the newest membership compare their digests, below it those of the bootstrap
 /// command: release 0.1.0 does not look at memberships.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
@@ -118,6 +118,13 @@ pub const ROOTS_LEVEL: u32 = 3;
 pub const JOBS_LEVEL: u32 = 3;
 /// From this feature level on pools have `share_by`, `make_way` and limits, and what teams have had is counted.
 pub const SHARING_LEVEL: u32 = 3;
+/// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by itself, job keys
+/// belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
+/// [`FailureOptions`](crate::failure_policy::FailureOptions).
+pub const AVAILABILITY_LEVEL: u32 = 4;
+/// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
+/// after the cause of an outage is gone.
+pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);
 /// Limits of a pool: each grant and each end of a lease is counted in all that apply.
 pub const LIMITS_PER_POOL_MAX: usize = 16;
 /// Teams of a pool whose use is counted by name.

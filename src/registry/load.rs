@@ -112,6 +112,12 @@ impl StateLoader {
             put(&mut state.asked, parts.worker(), row)
         } else if is(Tag::Usage) {
             put(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row)
+        } else if is(Tag::FailedCheck) {
+            put(&mut state.failed_checks, parts.worker(), row)
+        } else if is(Tag::PoolChecks) {
+            put(&mut state.pool_checks, parts.text().map(PoolId), row)
+        } else if is(Tag::JobResults) {
+            put(&mut state.job_results, parts.text().map(PoolId), row)
         } else {
             return None;
         })
@@ -197,6 +203,10 @@ impl State {
             if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
+        }
+        for (id, check) in self.failed_checks.iter() {
+            let pool = index.pools.get_mut(&id.pool).ok_or_else(|| format!("failed check of {id} has no pool"))?;
+            *pool.failing.entry(check.cause.clone()).or_default() += 1;
         }
         for (id, waiter) in self.waiters.iter() {
             if !index.pools.contains_key(&waiter.pool) {

@@ -70,6 +70,10 @@ pub enum NeedKind {
     WorkersOutOfService,
     /// Workers were put aside long ago.
     WorkersHeldBack,
+    /// More than half of the pool's workers fail their checks for the same reason.
+    PoolOutage,
+    /// Many jobs in a row have failed, and none has succeeded on any worker.
+    AllJobsFailing,
 }
 
 /// What more is known of a need.
@@ -109,11 +113,13 @@ impl Need {
     /// The higher, the worse: jobs that wait come first, then what takes workers away.
     pub fn harm(&self) -> u64 {
         let kind = match self.kind {
+            // An outage is the reason why jobs wait.
+            NeedKind::PoolOutage => 8,
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
             NeedKind::AgentSilent => 5,
             NeedKind::ProbeSuspended => 4,
-            NeedKind::JobKeyFenced => 3,
+            NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
             NeedKind::WorkersOutOfService => 2,
             NeedKind::WorkersHeldBack => 1,
         };
@@ -134,6 +140,12 @@ impl State {
             count,
             since,
         };
+        found.extend(self.pool_outage(pool).map(|outage| Need {
+            detail: Detail::Reason(outage.cause.clone()),
+            ..need(NeedKind::PoolOutage, &"".into(), self.failing_workers(pool, &outage.cause), Some(outage.since))
+        }));
+        let streak = self.pool_failure_streak(pool);
+        found.extend(streak.map(|streak| need(NeedKind::AllJobsFailing, &"".into(), streak.jobs, Some(streak.first))));
         let probes = self.pool(pool).into_iter().flat_map(|pool| pool.suspended_probes());
         found.extend(probes.map(|(probe, since)| need(NeedKind::ProbeSuspended, probe, 1, Some(since))));
         let keys = self.job_keys.range((pool.clone(), Arc::from(""))..).take_while(|((of, _), _)| of == pool);

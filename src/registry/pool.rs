@@ -7,12 +7,13 @@
 //! * Every spec in the state has no violations.
 
 mod placement;
+mod stored;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::failure_policy::{BreakerRules, Breakers, Culprit, FaultRules, MaintenanceRules};
+use crate::failure_policy::{BreakerRules, Breakers, Culprit, FailureOptions, FaultRules, MaintenanceRules};
 use crate::limits;
 use crate::plan::{CleaningPlan, StepKind, Thresholds};
 use crate::time::{LogTime, Millis, Moment};
@@ -48,7 +49,7 @@ pub mod bounds {
 }
 
 /// What a pool asks for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSpec {
     /// For people.
     pub description: String,
@@ -79,6 +80,8 @@ pub struct PoolSpec {
     pub faults: FaultRules,
     /// When a probe or a step is itself suspect.
     pub breaker: BreakerRules,
+    /// Whether probes can be suspended, and whether jobs can remove workers.
+    pub failure_options: FailureOptions,
 }
 
 /// Leases of a pool.
@@ -181,6 +184,7 @@ impl Default for PoolSpec {
             },
             faults: FaultRules::default(),
             breaker: BreakerRules::default(),
+            failure_options: FailureOptions::default(),
         }
     }
 }
@@ -188,6 +192,9 @@ impl Default for PoolSpec {
 impl PoolSpec {
     /// The feature level from which on it may be in the log.
     pub fn feature_level(&self) -> u32 {
+        if self.failure_options != FailureOptions::default() {
+            return limits::AVAILABILITY_LEVEL;
+        }
         self.placement.feature_level().max(if self.plan.root().is_some() { limits::ROOTS_LEVEL } else { 0 })
     }
 

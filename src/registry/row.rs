@@ -79,6 +79,12 @@ pub enum Table {
     Asked = 21,
     /// What a team has had of a pool, by (pool, team).
     Usage = 22,
+    /// The check that a worker last failed, until it passes again.
+    FailedCheck = 23,
+    /// The outage and the last passed check of a pool that has failing workers.
+    PoolChecks = 24,
+    /// The recent successes and failures of a pool's jobs.
+    JobResults = 25,
     /// Cold: the events of an entry, by revision.
     Event = 32,
     /// Cold: returns by (worker, return).

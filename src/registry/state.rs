@@ -21,7 +21,7 @@ use crate::changes::Changes;
 use crate::cold::Cold;
 use crate::digest::Digest;
 use crate::ends::Ends;
-use crate::failure_policy::{Breaker, Culprit, JobKey, JobKeyId, bounds};
+use crate::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::group::{Group, Mark};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Token, WaiterId, WorkerId};
 use crate::index::{Index, IndexKeys, deadline};
@@ -47,7 +47,7 @@ macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits since asked usage)
+            visits since asked usage failed_checks pool_checks job_results)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -87,6 +87,9 @@ pub struct State {
     /// In shared pools: the waiter to which a worker is on its way.
     pub(crate) asked: Table<WorkerId, WaiterId>,
     pub(crate) usage: Table<(PoolId, Team), Usage>,
+    pub(crate) failed_checks: Table<WorkerId, FailedCheck>,
+    pub(crate) pool_checks: Table<PoolId, PoolChecks>,
+    pub(crate) job_results: Table<PoolId, JobResults>,
     /// Shared pools in which the command that is being applied may have given somebody a turn; empty between commands.
     pub(crate) unsettled: BTreeSet<PoolId>,
     pub(crate) cold: Cold,
@@ -151,6 +154,9 @@ impl Default for State {
             since: Table::new(Tag::Since),
             asked: Table::new(Tag::Asked),
             usage: Table::new(Tag::Usage),
+            failed_checks: Table::new(Tag::FailedCheck),
+            pool_checks: Table::new(Tag::PoolChecks),
+            job_results: Table::new(Tag::JobResults),
             unsettled: BTreeSet::new(),
             cold: Cold::default(),
             index: Index::default(),
@@ -519,6 +525,8 @@ impl State {
         self.index.closed.remove(id);
         self.index.suspended.retain(|(suspended_in, _)| suspended_in != id);
         self.statistics.remove(id);
+        self.pool_checks.remove(id);
+        self.job_results.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
         self.answers.remove(id);

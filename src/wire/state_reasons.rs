@@ -96,8 +96,8 @@ state_reasons! {
             "The worker was reported broken, by the holder of the lease or by the exit status of the job."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
         JobsFailed JOBS_FAILED
-            "Too many different jobs in a row failed on the worker."
-            "`remuda worker get` lists the jobs. Examine the host, then run `remuda worker resume`."
+            "Too many different jobs in a row failed on the worker, while a job succeeded on another one."
+            "`remuda worker get` lists the jobs. The worker is retried automatically. If it is quarantined again, examine the host, then run `remuda worker resume`."
         Held HELD
             "An operator stopped the job and keeps its files for examination."
             "Run `remuda worker resume` when you have seen them."
@@ -239,6 +239,12 @@ state_reasons! {
         WorkersHeldBack WORKERS_HELD_BACK
             "An operator cordoned workers, or sent them to Maintenance, more than a day ago."
             "If that is no longer needed, run `remuda worker uncordon` or `remuda worker resume`."
+        PoolOutage POOL_OUTAGE
+            "More than half of the pool's workers are in Maintenance for the same reason, so the cause is probably something that they share."
+            "`remuda worker get` shows what failed on one of them. Fix the cause. The workers are retried every minute and return by themselves."
+        AllJobsFailing ALL_JOBS_FAILING
+            "Many jobs in a row have failed, and none has succeeded on any worker of the pool. The workers stay in service."
+            "`remuda jobs` lists the jobs, and `remuda logs NAME` shows why one failed. The next successful job clears this."
     }
 }
 

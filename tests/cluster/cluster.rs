@@ -266,6 +266,7 @@ impl Cluster {
             outcome: v1::JobOutcome::Success.into(),
             request: None,
             exit_code: None,
+            not_started: false,
         };
         let asked = self.recorder.asked();
         let answered = self.client.write_with(Patience::within(limits::WAIT), request).await.context("return")?;

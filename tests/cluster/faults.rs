@@ -87,19 +87,20 @@ async fn fenced(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     cluster.all_available().await.map(|_| ())
 }
 
-/// Different jobs fail on one worker in a row: it rests for an operator.
+/// Different jobs fail on one worker in a row, while one succeeds on its neighbor: the worker is quarantined.
 async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
-    terminal.ok(&["worker", "cordon", "w-2"]).await?;
-    for job in ["a", "b"] {
-        let words = ["run", "--pool", "default", "--job", job, "--wait", "20s", "--", "false"];
+    for (job, other, program, status) in [("a", "w-2", "false", 1), ("ok", "w-1", "true", 0), ("b", "w-2", "false", 1)]
+    {
+        terminal.ok(&["worker", "cordon", other]).await?;
+        let words = ["run", "--pool", "default", "--job", job, "--wait", "20s", "--", program];
         let said = terminal.types(&words).await?;
-        ensure!(said.status == 1, "{said:?}");
+        ensure!(said.status == status, "{said:?}");
+        terminal.ok(&["worker", "uncordon", other]).await?;
     }
     let worker = rests(cluster, "pools/default/workers/w-1", "JOBS_FAILED").await?;
     let evidence = worker.maintenance.as_ref().map(|why| why.evidence.clone()).unwrap_or_default();
     ensure!(worker.fenced && worker.failed_jobs == ["a", "b"] && evidence.contains("a, b"), "{worker:?}");
     terminal.ok(&["worker", "resume", "w-1"]).await?;
-    terminal.ok(&["worker", "uncordon", "w-2"]).await?;
     cluster.all_available().await.map(|_| ())
 }
 

@@ -134,6 +134,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
             secret: secret.bytes().to_vec(),
             outcome: v1::JobOutcome::Success.into(),
             exit_code: None,
+            not_started: false,
             request: options("2"),
         };
         let giving_back = to_json("remuda.v1.ReturnWorkerRequest", &giving_back).context("a public message")?;

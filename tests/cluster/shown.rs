@@ -395,7 +395,7 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     let probes = vec![v1::Probe { name: "db".into(), action, ..Default::default() }];
     let spec = v1::PoolSpec {
         health: Some(v1::HealthSettings { probes, ..Default::default() }),
-        breaker: Some(v1::BreakerSettings { share_permille: Some(1), workers: Some(1), window: None }),
+        breaker: Some(v1::BreakerSettings { share_permille: Some(1), workers: Some(1), ..Default::default() }),
         ..Default::default()
     };
     let changed = v1::UpdatePoolRequest {

@@ -243,6 +243,7 @@ async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Dur
             secret: secret.clone(),
             outcome: v1::JobOutcome::Success.into(),
             exit_code: None,
+            not_started: false,
             request: options(format!("return-{round}")),
         };
         let renewals = vec![v1::Renewal { worker: worker.clone(), epoch, secret: secret.clone(), ttl: None }];

@@ -5,6 +5,7 @@
 //!
 //! Never here: Remuda's libraries, or a replica's insides.
 
+mod availability;
 mod backups;
 mod by_hand;
 mod caches;

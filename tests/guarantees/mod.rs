@@ -21,6 +21,7 @@ pub mod linearizable;
 pub mod no_lost_worker;
 pub mod observed_clean;
 pub mod one_door;
+pub mod recovers;
 pub mod resumed_return;
 pub mod same_state;
 pub mod single_holder;
@@ -63,7 +64,7 @@ impl Verdict {
 /// A promise's judge.
 pub type Judge = fn(&History) -> Verdict;
 
-/// The judges of every history, in the order of the design. `in_turn` is for those with a shared pool.
+/// The checkers that apply to every history. `in_turn` needs a shared pool, and `recovers` needs a period without faults.
 pub const ALL: [Judge; 13] = [
     single_holder::judge,
     one_door::judge,

@@ -193,7 +193,7 @@ impl World {
         let number = &self.clients[client];
         let job = format!("job-{client}-{}-{}", number.life, number.seq + 1);
         let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
-        let mut job_labels = self.job_labels(pool, &job);
+        let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
         let wait = if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long()) } else { wait };
         // A limit may refuse it while workers are free.
@@ -214,12 +214,13 @@ impl World {
     }
 
     /// Labels of a job: mostly one of a few keys.
-    fn job_labels(&mut self, pool: &str, job: &str) -> Labels {
+    fn job_labels(&mut self, pool: &str, team: Option<&str>, job: &str) -> Labels {
         if self.rng.chance(100) {
             return Labels::new();
         }
         let key = KEYS[self.rng.index(KEYS.len())];
-        self.record.keys.insert(job.to_owned(), (pool.to_owned(), key.to_owned()));
+        let name = team.map_or_else(|| key.to_owned(), |team| format!("{team}/{key}"));
+        self.record.keys.insert(job.to_owned(), (pool.to_owned(), name));
         [("job-key".into(), key.into())].into()
     }
 
@@ -401,6 +402,7 @@ impl World {
             0..=29 => JobOutcome::Broken,
             30..=149 => JobOutcome::Failure,
             150..=249 if last => JobOutcome::DoNotReuse,
+            250..=279 => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
         let exit_code = self.rng.chance(30).then_some(BROKEN_CODE);

@@ -187,6 +187,7 @@ impl World {
             let mut spec = Box::new(spec());
             // In one pool a worker is flapping before it can fail its probation.
             spec.maintenance.flaps = if pool == POOLS[1] { 2 } else { 0 };
+            spec.failure_options.never_suspend_probes = pool == POOLS[1];
             if pool == POOLS[0] {
                 spec.placement.sharing = self.sharing();
             }
@@ -256,6 +257,7 @@ impl World {
             let fenced = matches!(event.fact, Fact::WorkerNoted { note: Note::Fenced { .. }, .. });
             self.faults.workers_fenced += u64::from(fenced);
             self.faults.probes_suspended += u64::from(matches!(event.fact, Fact::ProbeSuspended { .. }));
+            self.faults.pool_outages += u64::from(matches!(event.fact, Fact::PoolOutageBegan { .. }));
             let flaps = matches!(event.fact, Fact::WorkerNoted { note: Note::Flapping { .. }, .. });
             self.faults.workers_flapping += u64::from(flaps);
         }

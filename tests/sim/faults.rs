@@ -125,6 +125,8 @@ counts! {
     probe_failures >= 100,
     /// Probes that were suspended for that.
     probes_suspended >= 20,
+    /// Times at which most of a pool failed the same check.
+    pool_outages >= 20,
     /// Leases of workers on probation.
     probation_leases >= 100,
     /// Workers that fell before their probation was over.

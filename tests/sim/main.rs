@@ -22,6 +22,7 @@ mod operators;
 #[path = "../../src/registry/tests/bench/receipt.rs"]
 mod receipt;
 mod record;
+mod recovery;
 #[allow(dead_code, reason = "the registry's tests use the rest")]
 #[path = "../../src/registry/tests/bench/rng.rs"]
 mod rng;
@@ -38,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use faults::Faults;
 use remuda_registry::worker::{Cause, Worker, WorkerState};
 use remuda_tests::guarantees::history::{Ending, History};
-use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge};
+use remuda_tests::guarantees::{Verdict, honest_answer, in_turn, judge, recovers};
 use rules::Broken;
 use world::{Phase, World};
 
@@ -103,6 +104,7 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     world.phase = Phase::Quiet;
     world.run(safe + LIVENESS_MS + QUIET_MS);
     assert!(world.cluster.has_leader(), "there is no leader though nothing fails");
+    let recovered = recovers::judge(&world.observe_recovery());
     world.night(NIGHT_MS);
     world.phase = Phase::Liveness;
     let dawn = world.now;
@@ -122,6 +124,7 @@ fn run(seed: u64, broken: Option<Broken>) -> Run {
     let mut history = std::mem::take(&mut world.record.history);
     history.watches = world.watchers.drain(..).map(|watcher| watcher.watch).collect();
     let mut verdicts = judge(&history);
+    verdicts.push(recovered);
     verdicts.extend(world.shared.then(|| in_turn::judge(&history.events)));
     world.faults.answers_while_cut = honest_answer::answers_while_cut(&history).len() as u64;
     Run { history, verdicts, done, faults: world.faults, trace: world.trace, lively, granted_fenced }

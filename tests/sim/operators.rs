@@ -11,6 +11,7 @@ use crate::client::{KEYS, worker};
 use crate::cluster::{Ask, BRIEF, POOLS, PROBE, spec};
 use crate::guests::GUESTS;
 use crate::record::Sent;
+use crate::recovery::removed_by;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS, World};
 
 /// Workers that operators retire: few, for they do not come back, and clients need some.
@@ -22,7 +23,7 @@ pub(crate) fn may_be_the_last(id: &WorkerId) -> bool {
 }
 
 impl World {
-    /// An operator's wish; once the faults have ended operators put everything back into use.
+    /// An operator's wish; once the faults have ended operators restore the workers that wait for them.
     pub(crate) fn operate(&mut self) {
         match self.phase {
             Phase::Safety => {
@@ -54,8 +55,12 @@ impl World {
             }
             Phase::Liveness => {
                 for number in 0..AGENTS * WORKERS {
-                    self.order(worker(number), Operation::Uncordon);
-                    self.order(worker(number), Operation::Resume);
+                    // All other workers must come back without help, which is what `recovers` checks.
+                    let needs_operator = self.cluster.newest().worker(&worker(number)).and_then(removed_by).is_some();
+                    if needs_operator {
+                        self.order(worker(number), Operation::Uncordon);
+                        self.order(worker(number), Operation::Resume);
+                    }
                 }
                 for (pool, key) in POOLS.into_iter().flat_map(|pool| KEYS.map(|key| (pool, key))) {
                     self.forgive(pool, key);

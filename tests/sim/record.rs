@@ -181,6 +181,8 @@ impl Record {
             | Fact::ProbeSuspended { .. }
             | Fact::ProbeResumed { .. }
             | Fact::StepSuspect { .. }
+            | Fact::PoolOutageBegan { .. }
+            | Fact::PoolOutageEnded { .. }
             | Fact::Bootstrapped { .. }
             | Fact::FeatureLevelRaised { .. }
             | Fact::DigestAgreed { .. }

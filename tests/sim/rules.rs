@@ -55,6 +55,8 @@ rules! {
     ForgetWindow breaks exactly_once: a_request_after_its_window_is_found says "was executed at";
     /// Leases that ran out are not ended.
     LoseDue breaks no_lost_worker: a_deadline_that_nobody_proposes_is_found says "ended Some(Busy)";
+    /// Workers in Maintenance are never retried.
+    LoseRetries breaks recovers: a_worker_that_is_never_retried_is_found says "is still Maintenance";
     /// A replica answers reads without asking how far the log is.
     StaleRead breaks linearizable: a_read_that_is_behind_is_found says "had been answered before it was sent";
     /// A replica loses an event now and then.
@@ -108,7 +110,8 @@ fn is_found(broken: Broken, promise: &str, says: &str) {
 
 #[test]
 fn every_promise_has_a_broken_rule() {
-    let promises: BTreeSet<_> = guarantees::judge(&History::default()).iter().map(|verdict| verdict.promise).collect();
+    let verdicts = guarantees::judge(&History::default()).into_iter().chain([guarantees::recovers::judge(&[])]);
+    let promises: BTreeSet<_> = verdicts.map(|verdict| verdict.promise).collect();
     let tried: BTreeSet<_> = TRIED.iter().copied().collect();
     assert_eq!(tried, promises);
 }

@@ -72,7 +72,7 @@ pub(crate) struct WaitingArgs {
 pub(crate) struct UnfenceArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Job key to unblock, as `remuda pool job-keys` lists it
+    /// Job key to unblock: TEAM/KEY for one team, or KEY for every team
     pub(crate) key: String,
     /// Reason for the change, recorded in the event and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]

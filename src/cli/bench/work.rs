@@ -274,8 +274,7 @@ fn returning(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::Return
         epoch,
         secret: secret.bytes().to_vec(),
         outcome: v1::JobOutcome::Success.into(),
-        exit_code: None,
-        request: None,
+        ..Default::default()
     }
 }
 

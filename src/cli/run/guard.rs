@@ -74,11 +74,12 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     };
     let lease = client.hold(key);
     let terms = Terms::of(client, lease.worker());
-    let ended = terms.bind(with_file(&lease, &file, &args.command, &mut signals)).await;
+    let mut spawned = false;
+    let ended = terms.bind(with_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
-        let returned = give_back(client, &lease, (outcome, status), Wait::No, &mut signals).await;
+        let returned = give_back(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
@@ -88,15 +89,27 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     ended
 }
 
-/// Runs it while the lease is in a file.
-async fn with_file(lease: &Lease, file: &Path, command: &[OsString], signals: &mut Signals) -> Result<u8, Failure> {
+/// Runs the command while the lease is in a file. Sets `spawned` once the command has started.
+async fn with_file(
+    lease: &Lease,
+    file: &Path,
+    command: &[OsString],
+    signals: &mut Signals,
+    spawned: &mut bool,
+) -> Result<u8, Failure> {
     // `remuda exec` from elsewhere finds the worker by its name.
     let _stored = StoredLease::new(lease.key());
     lease_file::write(Some(file), lease.key())?;
-    follow(command, file, lease.clone(), signals).await
+    follow(command, file, lease.clone(), signals, spawned).await
 }
 
-async fn follow(command: &[OsString], file: &Path, mut lease: Lease, signals: &mut Signals) -> Result<u8, Failure> {
+async fn follow(
+    command: &[OsString],
+    file: &Path,
+    mut lease: Lease,
+    signals: &mut Signals,
+    spawned: &mut bool,
+) -> Result<u8, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     let (program, words) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
     let started = Command::new(program).args(words).env("REMUDA_LEASE", file).spawn();
@@ -107,6 +120,7 @@ async fn follow(command: &[OsString], file: &Path, mut lease: Lease, signals: &m
             return Ok(if error.kind() == ErrorKind::NotFound { NO_COMMAND } else { NOT_EXECUTABLE });
         }
     };
+    *spawned = true;
     let (mut is_held, mut is_signalled) = (true, false);
     loop {
         tokio::select! {

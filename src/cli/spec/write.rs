@@ -20,6 +20,12 @@ type Way = Vec<(FieldDescriptor, Option<usize>)>;
 
 /// A file with this pool. Unless `all` are wanted, it has only the settings that differ from their defaults.
 pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
+    let mut spec = spec.clone();
+    if let Some(breaker) = &mut spec.breaker {
+        // Replicas of earlier releases omit this field, and always suspend probes.
+        breaker.suspend_probes.get_or_insert(true);
+    }
+    let spec = &spec;
     let mut message = dynamic(spec);
     if all {
         // The steps that follow from hooks are not to be given beside them.
@@ -27,7 +33,8 @@ pub(crate) fn file(name: &str, spec: &PoolSpec, all: bool) -> String {
             way.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
         });
     } else {
-        drop_defaults(&mut message, spec, |_| true);
+        // An empty `breaker` table would also mean that probes are suspended, but no reader would guess that.
+        drop_defaults(&mut message, spec, |way| way.last().is_none_or(|(field, _)| field.name() != "suspend_probes"));
     }
     let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", text(name))])];
     for (path, value) in settings(&message, "") {

@@ -13,6 +13,7 @@
 use crate::event::{Note, ReturnResult};
 use crate::failure_policy::NoRetryReason;
 use crate::id::WorkerId;
+use crate::limits;
 use crate::plan::Evidence;
 use crate::worker::{
     AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, WorkerState,
@@ -24,6 +25,7 @@ use super::entry::Entry;
 impl Entry<'_> {
     /// The receipt was accepted.
     pub(super) fn cleaned(&mut self, id: &WorkerId, mut closing: RunResult<'_>) {
+        self.record_passed_check(id);
         let (now, spec) = (self.now(), self.spec(id).clone());
         let next = self.state.change_worker(id, |worker| {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
@@ -82,6 +84,7 @@ impl Entry<'_> {
         } else {
             ReturnResult::Failed(reason.clone())
         };
+        let excused = self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let (step, to, audit) = match next.map(|next| (next.then, next.audit)) {
             Some((Then::Retired, audit)) => (Step::Retire, self.retired(id, RetiredReason::Operator), Some(audit)),
@@ -93,6 +96,12 @@ impl Entry<'_> {
             Some((Then::Held, audit)) => {
                 let (_, to) = self.maintenance_for(id, MaintenanceReason::Held, Some(audit.clone()));
                 (Step::Fail, to, Some(audit))
+            }
+            None | Some((Then::Ready, _)) if excused => {
+                let wait = self.spec(id).maintenance.retry_after.min(limits::OUTAGE_RETRY_INTERVAL);
+                let retry_at = Some(self.now() + wait);
+                let state = Maintenance { reason, retry_at, audit: None, lost_at: None, given_up: None };
+                (Step::Fail, WorkerState::Maintenance(Box::new(state)), None)
             }
             None | Some((Then::Ready, _)) => {
                 let (now, spec) = (self.now(), self.spec(id).clone());
@@ -130,7 +139,9 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = if worker.broken { MaintenanceReason::DeclaredBroken } else { reason };
         let spec = self.spec(id);
+        let is_quarantine = reason == MaintenanceReason::JobsFailed && self.has_level(limits::AVAILABILITY_LEVEL);
         let retry = match reason.class() {
+            ReasonClass::Job if is_quarantine => worker.retry_after(&spec.maintenance).map(Some),
             ReasonClass::Operator if reason == MaintenanceReason::Held => Ok(Some(spec.retention.hold_max_age)),
             ReasonClass::Job | ReasonClass::Operator => Ok(None),
             ReasonClass::Host | ReasonClass::Probe | ReasonClass::Cleaning => {

@@ -149,6 +149,7 @@ impl Entry<'_> {
         if dirty {
             self.count_dirty(id, cleaning.job_key.as_ref());
         }
+        self.update_pool_outage(id);
     }
 
     /// Writes the open run's row. The worker's row is the caller's to change.

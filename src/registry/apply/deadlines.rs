@@ -11,6 +11,7 @@
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::index::deadline;
+use crate::limits;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, Step, WorkerState};
@@ -29,15 +30,25 @@ impl Entry<'_> {
             return Err(Refusal::NothingOwed);
         }
         let suspended = self.state.waits_for_suspended_probe(worker);
-        if !suspended {
+        let brought_forward = self.state.delayed_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
+        if !suspended && !brought_forward {
             self.judge_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
         let counts = u16::from(maintenance.reason != MaintenanceReason::Held);
+        let is_free = self.is_retry_free(worker);
+        let ends_quarantine = worker.failures().quarantined && self.has_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
             if suspended {
                 worker.reset_retries();
+            } else if is_free {
+                // The failure may have been counted as a flap before it was known to be shared.
+                let failed_at = worker.entered.at;
+                worker.edit_rare(|rare| rare.failures.outages.forget_at(failed_at));
             } else {
                 worker.retries = worker.retries.saturating_add(counts);
+            }
+            if ends_quarantine {
+                worker.clear_failed_jobs();
             }
         });
         self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());

@@ -74,6 +74,11 @@ impl<'a> Entry<'a> {
         self.moment.at
     }
 
+    /// Returns `true` if the cluster has reached this feature level.
+    pub(super) fn has_level(&self, level: u32) -> bool {
+        self.state.feature_level() >= level
+    }
+
     /// A pool that is in use: one that is being emptied is gone for all who ask.
     pub(super) fn pool(&self, id: &PoolId) -> Result<&Pool, Refusal> {
         let pool = self.state.pools.get(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
@@ -159,6 +164,9 @@ impl<'a> Entry<'a> {
         if (kind == StateKind::Maintenance || from == StateKind::Maintenance) && !(stays && detail.evidence.is_none()) {
             let evidence = detail.evidence.as_ref().filter(|_| kind == StateKind::Maintenance);
             self.state.cold.put_evidence(&mut self.state.pending, id, evidence);
+        }
+        if kind == StateKind::Retired {
+            self.state.set_failed_check(id, None);
         }
         // A clean worker is offered in the same entry, unless it is cordoned.
         if COMING.contains(&from) && !COMING.contains(&kind) && step != Step::Pass {

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::event::{Fact, Note, ReturnResult};
-use crate::failure_policy::{Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_slot};
+use crate::failure_policy::{Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_slot, split_job_key};
 use crate::id::{JobId, PoolId, WorkerId};
 use crate::lease::{Declaration, JobOutcome};
 use crate::limits;
@@ -24,14 +24,20 @@ use crate::refusal::Refusal;
 use crate::selector::Labels;
 use crate::state::State;
 use crate::violation::Violations;
+use crate::warm::{TEAM_LABEL, cache_name};
 use crate::worker::Cleaning;
 
 use super::entry::{Entry, judge_operator};
 
 impl Entry<'_> {
-    /// The key of a job with these labels, as the pool has it now.
+    /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has no team.
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
-        self.state.pools.get(pool)?.spec.faults.key_of(labels).cloned()
+        let spec = &self.state.pools.get(pool)?.spec;
+        let key = spec.faults.key_of(labels)?;
+        if self.has_level(limits::AVAILABILITY_LEVEL) && labels.contains_key(TEAM_LABEL) {
+            return cache_name(spec, labels).map(Arc::from);
+        }
+        Some(key.clone())
     }
 
     /// Notes what the holder declared at the end of a lease, and whether its job was one failure too many.
@@ -44,8 +50,10 @@ impl Entry<'_> {
     ) {
         if let Some(declared) = outcome.and_then(JobOutcome::declares) {
             self.note_worker(id, Note::Declared { declared, job: Some(job.clone()) });
-            let key = self.job_key_of(&id.pool, labels);
-            self.count_dirty(id, key.as_ref());
+            if !self.spec(id).failure_options.advisory_declarations {
+                let key = self.job_key_of(&id.pool, labels);
+                self.count_dirty(id, key.as_ref());
+            }
         }
         let failures = self.state.workers.get(id).expect("a lease's end removes no row").failures();
         // A quarantined worker is not lent: it is quarantined since this very lease.
@@ -58,6 +66,14 @@ impl Entry<'_> {
     /// A report says that the job declared something in its folder; later runs may say so again. The run goes on to its
     /// verdict.
     pub(super) fn declare(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
+        if self.spec(id).failure_options.advisory_declarations {
+            // The agent repeats the declaration in every receipt until the next lease, so only the first one is announced.
+            let is_first_receipt = cleaning.epoch.is_some() && cleaning.attempt == 1;
+            if is_first_receipt && cleaning.outcome.and_then(JobOutcome::declares) != Some(declared) {
+                self.note_worker(id, Note::Declared { declared, job: cleaning.job.clone() });
+            }
+            return;
+        }
         if self.state.change_worker(id, |worker| worker.declare(declared)) {
             self.note_worker(id, Note::Declared { declared, job: cleaning.job.clone() });
         }
@@ -92,10 +108,13 @@ impl Entry<'_> {
     }
 
     /// The refusal of a job with these labels, if its key is blocked.
+    ///
+    /// A key that is blocked without a team applies to all teams. This keeps the blocks that were made before keys had teams.
     pub(super) fn blocked(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
-        let id: JobKeyId = (pool.clone(), self.job_key_of(pool, labels)?);
-        let row = self.state.job_key(&id).filter(|row| row.blocked.is_some())?;
-        Some(Refusal::JobKeyFenced { pool: id.0, key: id.1, workers: row.workers.causes() })
+        let key = self.state.pools.get(pool)?.spec.faults.key_of(labels)?;
+        let find = |name: Arc<str>| self.state.job_key(&(pool.clone(), name)).filter(|row| row.blocked.is_some());
+        let row = find(self.job_key_of(pool, labels)?).or_else(|| find(key.clone()))?;
+        Some(Refusal::JobKeyFenced { pool: pool.clone(), key: key.clone(), workers: row.workers.causes() })
     }
 
     /// Refuses a job whose key is blocked, or could not be a row's name.
@@ -117,15 +136,20 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         self.pool(pool)?;
         judge_operator(actor, reason)?;
-        let id: JobKeyId = (pool.clone(), key.clone());
-        let (pool, key) = id.clone();
-        if self.state.job_key(&id).is_none_or(|row| row.blocked.is_none()) {
-            return Err(Refusal::JobKeyNotFenced { pool, key });
+        let in_all_teams = self.has_level(limits::AVAILABILITY_LEVEL);
+        let is_named = |name: &Arc<str>| name == key || (in_all_teams && split_job_key(name).1 == &**key);
+        let first: JobKeyId = (pool.clone(), "".into());
+        let rows = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
+        let blocked = rows.filter(|(id, row)| row.blocked.is_some() && is_named(&id.1));
+        let blocked: Vec<JobKeyId> = blocked.map(|(id, _)| id.clone()).collect();
+        if blocked.is_empty() {
+            return Err(Refusal::JobKeyNotFenced { pool: pool.clone(), key: key.clone() });
         }
-        self.state.remove_job_key(&id);
-        let (actor, because) = (actor.clone(), reason.clone());
-        self.note(Fact::JobKeyUnfenced { pool: id.0, key: id.1, actor, because });
-        Ok(Outcome::JobKeyUnfenced { pool, key })
+        for id in blocked {
+            self.state.remove_job_key(&id);
+            self.note(Fact::JobKeyUnfenced { pool: id.0, key: id.1, actor: actor.clone(), because: reason.clone() });
+        }
+        Ok(Outcome::JobKeyUnfenced { pool: pool.clone(), key: key.clone() })
     }
 
     /// Removes the job keys of a deleted pool, as far as this entry may.
@@ -144,7 +168,8 @@ impl Entry<'_> {
     pub(super) fn count_culprit(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let (rules, breaker) = (pool.spec.breaker, pool.breakers.get(&culprit).copied());
-        if rules.share_permille == 0 || generation != pool.generation {
+        let is_exempt = matches!(culprit, Culprit::Probe(_)) && pool.spec.failure_options.never_suspend_probes;
+        if is_exempt || rules.share_permille == 0 || generation != pool.generation {
             return;
         }
         let now = self.now();
@@ -195,6 +220,13 @@ impl Entry<'_> {
         let changed: BTreeSet<_> = index.strikes.keys().chain(pool.breakers.keys()).filter(changed).cloned().collect();
         for culprit in changed {
             self.reset_breaker(id, culprit, actor, &"it was changed".into());
+        }
+        let pool = self.state.pools.get(id).expect("the caller has changed the pool");
+        if pool.spec.failure_options.never_suspend_probes {
+            let suspended: Vec<_> = pool.suspended_probes().map(|(probe, _)| Culprit::Probe(probe.clone())).collect();
+            for probe in suspended {
+                self.reset_breaker(id, probe, actor, &"the pool does not suspend probes".into());
+            }
         }
     }
 

@@ -79,6 +79,9 @@ impl Entry<'_> {
         outcome: JobOutcome,
         exit_code: Option<u8>,
     ) -> Result<Outcome, Refusal> {
+        if outcome == JobOutcome::NotStarted {
+            self.judge_level(limits::AVAILABILITY_LEVEL)?;
+        }
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         let lease = worker.lease();
@@ -119,16 +122,16 @@ impl Entry<'_> {
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
         // A job that was told to end has not failed on this worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
-        self.count_lease(id, end.outcome.is_some());
+        self.count_lease(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
         self.release_request(unclaimed.as_ref());
-        let spec = self.spec(id).clone();
+        // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
         self.state.change_worker(id, |worker| {
             worker.uses += 1;
             worker.last_used_at = now;
-            if let Some(outcome) = counted {
-                worker.record_job(outcome, &spec.faults, now);
-            }
         });
+        if let Some(outcome) = counted {
+            self.record_job_outcome(id, outcome);
+        }
         let (audit, outcome) = (end.audit, end.outcome);
         let job_key = self.job_key_of(&id.pool, &labels);
         let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };

@@ -8,6 +8,8 @@ mod failures;
 mod jobs;
 mod needs;
 mod new_cluster;
+mod outages;
+mod quarantine;
 mod recovery;
 mod retries;
 mod several;
@@ -26,7 +28,7 @@ use crate::id::{
 };
 use crate::lease::JobOutcome;
 use crate::outcome::Outcome;
-use crate::plan::{Evidence, Measures, Receipt, StepOutcome, StepReceipt};
+use crate::plan::{CheckOutcome, CheckReceipt, Evidence, Measures, Probe, Receipt, StepOutcome, StepReceipt};
 use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
 use crate::selector::{Labels, Selector};
@@ -68,6 +70,44 @@ impl Group {
         group.report("w1");
         group.report("w2");
         group
+    }
+
+    /// A group at the newest feature level with `workers` free workers, named `w0`, `w1` and so on.
+    pub(super) fn upgraded(spec: PoolSpec, workers: usize) -> Self {
+        let mut group = Self::new(PoolSpec::default());
+        group.ok(Command::RaiseFeatureLevel { level: crate::limits::FEATURE_LEVEL });
+        group.update(spec);
+        let names: Vec<_> = (0..workers).map(|number| format!("w{number}")).collect();
+        group.open(&names.iter().map(|name| (name.as_str(), Labels::new())).collect::<Vec<_>>());
+        for name in &names {
+            group.report_with(name, group.healthy_receipt(name)).expect("a healthy report is accepted");
+        }
+        group
+    }
+
+    /// Replaces the settings of the pool `ci`.
+    pub(super) fn update(&mut self, spec: PoolSpec) {
+        self.ok(Command::UpdatePool { pool: "ci".into(), spec: Box::new(spec), etag: None, actor: "test".into() });
+    }
+
+    /// Leases the named worker to a new job with these labels.
+    pub(super) fn lease(&mut self, name: &str, labels: &[(&str, &str)]) -> Result<Token, Refusal> {
+        let job = format!("job-{}", self.state.revision());
+        let Command::AcquireWorker(mut request) = acquire(&job, Millis(0)) else { unreachable!() };
+        request.name = Some(name.into());
+        request.job_labels = labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
+        self.run(Command::AcquireWorker(request))?;
+        Ok(self.row(name).token)
+    }
+
+    /// Returns how many workers are in this state.
+    pub(super) fn count(&self, kind: StateKind) -> usize {
+        self.state.workers().filter(|worker| worker.state.kind() == kind).count()
+    }
+
+    /// Returns the kinds of what `remuda needs` would list.
+    pub(super) fn need_kinds(&self) -> Vec<crate::needs::NeedKind> {
+        self.state.needs_of(&"ci".into()).iter().map(|need| need.kind).collect()
     }
 
     /// A group before its first entry.
@@ -199,6 +239,18 @@ impl Group {
         let plan = spec.plan.for_attempt(cleaning.attempt, cleaning.cause);
         let plan = if cleaning.stop_only.is_some() { plan.stop_only() } else { plan };
         receipt(&plan.steps.iter().map(|step| step.name.clone()).collect::<Vec<_>>(), cleaning.generation)
+    }
+
+    /// Like [`Self::receipt`], with a passed result for every probe.
+    pub(super) fn healthy_receipt(&self, name: &str) -> Receipt {
+        let passed = |probe: &Probe| CheckReceipt {
+            name: probe.name.clone(),
+            outcome: CheckOutcome::Passed,
+            took: Millis(1),
+            evidence: Evidence::default(),
+        };
+        let probes = &self.state.pool(&"ci".into()).expect("the pool exists").spec.plan.probes;
+        Receipt { checks: probes.iter().map(passed).collect(), ..self.receipt(name) }
     }
 
     /// Acquires a worker: its epoch.

@@ -10,6 +10,7 @@ use crate::limits;
 use crate::request::{OutcomeRow, Record};
 use crate::state::State;
 use crate::time::LogTime;
+use crate::worker::StateKind;
 
 impl State {
     /// `no_lost_worker`, `resumed_return`: a return is open exactly while its worker is Cleaning.
@@ -49,6 +50,21 @@ impl State {
         }
         for (id, index) in &self.index.pools {
             hold(index.job_keys <= limits::JOB_KEYS_PER_POOL_MAX, || format!("pool {id} has too many job keys"))?;
+        }
+        Ok(())
+    }
+
+    /// Failed checks belong to workers that are out of service, and the rows of a pool are removed with it.
+    pub(super) fn check_failure_records(&self) -> Verdict {
+        for (id, check) in self.failed_checks.iter() {
+            let kind = self.workers.get(id).map(|worker| worker.state.kind());
+            let out_of_service = matches!(kind, Some(StateKind::Maintenance | StateKind::Cleaning | StateKind::Lost));
+            hold(out_of_service, || format!("{id} is {kind:?}, but its last check failed with {}", check.cause))?;
+            hold(self.pool_checks.get(&id.pool).is_some(), || format!("the pool of {id} does not track its checks"))?;
+        }
+        let pools = self.pool_checks.iter().map(|(id, _)| id).chain(self.job_results.iter().map(|(id, _)| id));
+        for id in pools {
+            hold(self.pools.get(id).is_some(), || format!("failure records of pool {id} outlived it"))?;
         }
         Ok(())
     }

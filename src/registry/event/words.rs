@@ -116,6 +116,10 @@ impl fmt::Display for Fact {
             Self::StepSuspect { pool, step, workers, of } => {
                 write!(f, " {pool} step={step} workers={workers} of={of}")
             }
+            Self::PoolOutageBegan { pool, cause, workers, of } => {
+                write!(f, " {pool} cause={cause} workers={workers} of={of}")
+            }
+            Self::PoolOutageEnded { pool, cause } => write!(f, " {pool} cause={cause}"),
             Self::SessionOpened { agent, session, replaced } => {
                 write!(f, " {agent} session={session}")?;
                 show(f, "replaced", replaced.as_ref())

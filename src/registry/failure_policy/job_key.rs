@@ -13,8 +13,13 @@ use crate::plan::{CleaningPlan, PlanStep, ReceiptView, StepKind, StepView};
 use crate::time::LogTime;
 use crate::worker::{MaintenanceReason, ReasonClass};
 
-/// The name of a job key: each pool has its own.
+/// Identifies a job key by its pool and its name. The name is `TEAM/KEY`, or `KEY` for jobs without a team.
 pub type JobKeyId = (PoolId, Arc<str>);
+
+/// Splits the name of a job key into its team, if it has one, and the key itself.
+pub fn split_job_key(name: &str) -> (Option<&str>, &str) {
+    name.rsplit_once('/').map_or((None, name), |(team, key)| (Some(team), key))
+}
 
 /// One job key's row: it exists while something counts against the key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

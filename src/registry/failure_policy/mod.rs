@@ -1,37 +1,30 @@
-//! Failure policy: what follows when workers, jobs or checks fail again and again.
+//! The failure policy: what happens when workers, jobs or checks fail repeatedly.
 //!
-//! One failure costs a worker another cleaning. Eight mechanisms watch what repeats. Each acts at its point of a lease:
+//! The policy trusts what the agent measures, and treats a job's failure as a hint. A single failure costs a worker another
+//! cleaning. These mechanisms deal with failures that repeat:
 //!
-//! ```text
-//!   acquire        blocked job key: refused                                                           1
-//!   job ends       failed: counts against the worker; succeeded: resets that count                    2
-//!   receipt        judged without suspended probes, and strictly where a threshold was missed before  3 5
-//!    ├─ accepted   probation begins after a retry; each lease that ends well takes one off            7
-//!    │             quarantined: Maintenance; else Ready                                               2
-//!    └─ refused    residue counts against the job's key                                               1
-//!                  a failed probe or step counts against itself, over the whole pool                  3 4
-//!                  Maintenance, for an operator: flapping, on probation, or out of retries            8 7 6
-//!                  Maintenance, for a while: else it is retried after the backoff                     6
-//! ```
+//! | mechanism | what is counted | at the limit | until |
+//! |---|---|---|---|
+//! | blocked job key | workers that one team's jobs with the key left dirty | these jobs get no worker | `pool unfence` |
+//! | quarantine | different jobs that failed in a row on a worker while another succeeded | Maintenance | its retry |
+//! | recovery margin | a missed threshold | it must be passed by a margin | it is passed |
+//! | retry backoff | retries out of Maintenance | the worker waits for an operator | `worker resume` |
+//! | probation | successful leases since a retry | a failure before that waits for an operator | enough leases succeed |
+//! | flapping | times in Maintenance | the worker waits for an operator | `worker resume` |
+//! | pool outage | workers that fail for one reason | the previous three limits do not apply | most workers pass |
+//! | suspended probe (opt-in) | workers that the probe sent to Maintenance | its result is ignored | `pool resume-probe` |
+//! | suspect step | workers that the step sent to Maintenance | an event | the window ends |
 //!
-//! | | mechanism | what counts | at the limit | until |
-//! |---|---|---|---|---|
-//! | 1 | blocked job key | workers that jobs of the key left dirty | its jobs get no worker | `pool unfence` |
-//! | 2 | quarantined worker | different jobs in a row that failed on it | Maintenance once it is clean | `worker resume` |
-//! | 3 | suspended probe | workers that it sent to Maintenance | it decides nothing | `pool resume-probe`, or it is changed |
-//! | 4 | suspect step | workers that it sent to Maintenance | an event, nothing else | the window is over |
-//! | 5 | recovery margin | a missed threshold | it must be passed by a margin | that was measured |
-//! | 6 | retry backoff | retries out of Maintenance | an operator must resume it | a lease ended well |
-//! | 7 | probation | leases since a retry | none: a failure before needs an operator | enough leases ended well |
-//! | 8 | flapping | times in Maintenance | an operator must resume it | `worker resume` |
+//! Below [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL), job keys are shared by all teams, any streak of failures
+//! quarantines a worker until an operator resumes it, there are no pool outages, and every pool can suspend probes.
 //!
-//! What is counted by name is counted in [`Strikes`]: distinct, within a window, and bounded.
-//!
-//! Never here: events, tables and commands; those are in `apply/failures`.
+//! This module holds the rules and their data. The commands and events are in `apply/{failures,outages,quarantine}.rs`.
 
 mod breaker;
 mod job_key;
 mod margin;
+mod outage;
+mod quarantine;
 mod rules;
 mod worker;
 
@@ -45,9 +38,12 @@ use crate::time::{LogTime, Millis};
 pub use breaker::{Breaker, Breakers, Culprit};
 pub(crate) use breaker::{is_suspended, next_slot, slot};
 pub(crate) use job_key::is_residue;
-pub use job_key::{JobKey, JobKeyId};
+pub use job_key::{JobKey, JobKeyId, split_job_key};
 pub use margin::MissedThresholds;
-pub use rules::{BreakerRules, FaultRules, MaintenanceRules, bounds};
+pub use outage::PoolOutage;
+pub(crate) use outage::{FailedCheck, PoolChecks, outage_cause};
+pub(crate) use quarantine::{FailureStreak, JobResults};
+pub use rules::{BreakerRules, FailureOptions, FaultRules, MaintenanceRules, bounds};
 pub(crate) use worker::backoff;
 pub use worker::{FailureRecord, NoRetryReason};
 
@@ -73,6 +69,11 @@ impl<T> Strikes<T> {
     /// Forgets what is older than the window.
     pub(crate) fn expire(&mut self, now: LogTime, window: Millis) {
         self.0.retain(|strike| now.since(strike.at) <= window);
+    }
+
+    /// Removes the strikes that were counted at this time.
+    pub(crate) fn forget_at(&mut self, at: LogTime) {
+        self.0.retain(|strike| strike.at != at);
     }
 
     /// Whether there are as many as the limit; 0: there is no limit.

@@ -78,6 +78,17 @@ pub struct BreakerRules {
     pub window: Millis,
 }
 
+/// The settings of the failure policy that require [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL).
+///
+/// The default is the behavior of earlier levels, because it is what their stored pools decode to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct FailureOptions {
+    /// If `true`, a probe keeps workers out of service however many of them it fails on.
+    pub never_suspend_probes: bool,
+    /// If `true`, a worker that a job declares broken or not reusable is cleaned and checked, and stays if it passes.
+    pub advisory_declarations: bool,
+}
+
 impl Default for MaintenanceRules {
     /// Seven waits are the fewest of which one is an hour: 1, 2, 4, 8, 16, 32 and 60 minutes.
     fn default() -> Self {

@@ -17,7 +17,7 @@ use crate::worker::{Cause, MaintenanceReason, Worker};
 pub struct FailureRecord {
     /// Different jobs that failed on it since one succeeded: their keys, or where they have none their ids.
     pub failed_jobs: Strikes,
-    /// They were enough: it goes to Maintenance instead of Ready until an operator resumes it.
+    /// The failed jobs are held against the worker: it goes to Maintenance instead of Ready, until it is retried or resumed.
     pub quarantined: bool,
     /// Leases that must still end well before it counts as recovered; 0: it is not on probation.
     pub probation: u32,
@@ -60,26 +60,19 @@ impl Worker {
         !std::mem::replace(mark, true)
     }
 
-    /// The job of its lease ended: a failure counts, a success ends the count, and what its holder declared stays.
-    pub(crate) fn record_job(&mut self, outcome: JobOutcome, rules: &FaultRules, now: LogTime) {
-        if let Some(declared) = outcome.declares() {
-            self.declare(declared);
-        }
-        match outcome {
-            JobOutcome::Success if self.rare.is_some() => self.edit_rare(|rare| {
-                rare.failures.failed_jobs = Strikes::new();
-                rare.failures.quarantined = false;
-            }),
-            JobOutcome::Failure if rules.worker_jobs > 0 => {
-                let lease = self.lease().expect("a job ends before its lease");
-                let name = rules.key_of(&lease.job_labels).unwrap_or(&lease.job.0).clone();
-                self.edit_rare(|rare| {
-                    rare.failures.failed_jobs.count(name, now, rules.window);
-                    rare.failures.quarantined |= rare.failures.failed_jobs.reach(rules.worker_jobs);
-                });
-            }
-            JobOutcome::Success | JobOutcome::Failure | JobOutcome::Broken | JobOutcome::DoNotReuse => {}
-        }
+    /// Adds the job of the current lease to the worker's streak of failures.
+    pub(crate) fn record_failed_job(&mut self, rules: &FaultRules, now: LogTime) {
+        let lease = self.lease().expect("a job ends before its lease");
+        let name = rules.key_of(&lease.job_labels).unwrap_or(&lease.job.0).clone();
+        self.edit_rare(|rare| rare.failures.failed_jobs.count(name, now, rules.window));
+    }
+
+    /// Ends the worker's streak of failed jobs, and its quarantine.
+    pub(crate) fn clear_failed_jobs(&mut self) {
+        self.edit_rare(|rare| {
+            rare.failures.failed_jobs = Strikes::new();
+            rare.failures.quarantined = false;
+        });
     }
 
     /// The receipt of its open run was accepted: a retry is followed by probation, and a lease that ended well takes it

@@ -104,6 +104,7 @@ pub(super) struct Pools {
     waiters_ended: Family<PoolResult, Counter>,
     maintenance: Family<PoolReason, Counter>,
     suspended: Family<Pool, Gauge>,
+    outage: Family<Pool, Gauge>,
     team_workers: Family<PoolTeam, Gauge>,
     team_seconds: Family<PoolTeam, Counter>,
     made_way: Family<Pool, Counter>,
@@ -142,6 +143,7 @@ impl Default for Pools {
             waiters_ended: Family::default(),
             maintenance: Family::default(),
             suspended: Family::default(),
+            outage: Family::default(),
             team_workers: Family::default(),
             team_seconds: Family::default(),
             made_way: Family::default(),
@@ -188,6 +190,8 @@ impl Pools {
         ours.register("maintenance", of_all("Workers moved to Maintenance, by reason"), self.maintenance.clone());
         let suspended = of_all("Suspended health probes: their results do not count until an operator resumes them");
         ours.register("probes_suspended", suspended, self.suspended.clone());
+        let outage = of_all("1 while more than half of the pool's workers fail their checks for the same reason");
+        ours.register("pool_outage", outage, self.outage.clone());
         let has = of_all("Workers that a team has, in pools with `share_by`: of the 100 teams that have had the most");
         ours.register("team_workers", has, self.team_workers.clone());
         let had = of_all("Lengths of the ended leases of these teams");
@@ -218,6 +222,7 @@ impl Pools {
         self.waiters_ended.get_or_create_owned(&PoolResult::default());
         self.maintenance.get_or_create_owned(&PoolReason::default());
         self.suspended.get_or_create_owned(&Pool::default());
+        self.outage.get_or_create_owned(&Pool::default());
         self.team_workers.get_or_create_owned(&PoolTeam::default());
         self.team_seconds.get_or_create_owned(&PoolTeam::default());
         self.made_way.get_or_create_owned(&Pool::default());
@@ -330,6 +335,7 @@ impl Pools {
         self.leases.clear();
         self.leases_reused.clear();
         self.suspended.clear();
+        self.outage.clear();
         self.team_workers.clear();
         self.team_seconds.clear();
         self.made_way.clear();
@@ -347,6 +353,7 @@ impl Pools {
                 self.waiters.get_or_create_owned(&pool_name).set(signed(counts.waiting));
                 let suspended = pool.suspended_probes().count() as u64;
                 self.suspended.get_or_create_owned(&pool_name).set(signed(suspended));
+                self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
                 let counted = state.statistics(&pool.id).map_or((0, 0), |all| (all.leases, all.leases_reused));
                 for (family, count) in [(&self.leases, counted.0), (&self.leases_reused, counted.1)] {
                     // The state's counter only grows; several may look at once.

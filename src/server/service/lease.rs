@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::BoxStream;
-use remuda_registry::limits::WAIT_MAX;
+use remuda_registry::lease::JobOutcome;
+use remuda_registry::limits::{AVAILABILITY_LEVEL, WAIT_MAX};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::request::{OutcomeRow, Record};
-use remuda_registry::{Outcome, Request as Proposal};
+use remuda_registry::{Command, Outcome, Request as Proposal};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::lease::{cancel_in, lease_out, met_out, renewals_in, return_in, with_worker};
 use remuda_wire::convert::request::{id_in, marked};
@@ -79,7 +80,7 @@ impl LeaseService {
         request: v1::ReturnWorkerRequest,
         deadline: Instant,
     ) -> Result<v1::ReturnWorkerResponse, Failure> {
-        let done = self.replica.propose(return_proposal(&request)?, deadline).await?;
+        let done = self.replica.propose(return_proposal(&self.replica, &request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
         Ok(v1::ReturnWorkerResponse { header, ..return_answer(done.outcome)? })
     }
@@ -137,8 +138,17 @@ fn cancel_answer(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure>
 }
 
 /// The proposal of a return.
-fn return_proposal(request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
-    marked("ReturnWorker", request.request.as_ref(), return_in(request))
+///
+/// `not_started` is applied after the request has been marked, so that a retry is recognized by every release and at every level.
+fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
+    let mut proposal = marked("ReturnWorker", request.request.as_ref(), return_in(request))?;
+    if request.not_started
+        && replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
+        && let Command::BeginReturn { outcome, .. } = &mut proposal.command
+    {
+        *outcome = JobOutcome::NotStarted;
+    }
+    Ok(proposal)
 }
 
 /// The answer to a return, but for its header.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use remuda_registry::limits::AVAILABILITY_LEVEL;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
@@ -32,6 +33,15 @@ const CHUNK: usize = 20;
 /// Generations count from 1. A proposal for this one changes no pool; it only gets the recorded answer.
 const NO_GENERATION: u64 = 0;
 
+/// Makes a pool suspend its probes, as every pool does below feature level 4. If the request explicitly asks for the opposite, the
+/// spec is left as it is, and the caller is told that the upgrade is unfinished.
+fn with_default_before_level_4(mut spec: PoolSpec, requested: Option<&v1::PoolSpec>) -> PoolSpec {
+    if requested.and_then(|requested| requested.breaker?.suspend_probes).is_none() {
+        spec.failure_options.never_suspend_probes = false;
+    }
+    spec
+}
+
 /// Pools and their settings.
 pub struct PoolService {
     replica: Arc<Replica>,
@@ -45,6 +55,10 @@ impl PoolService {
 
     fn pool(&self, id: &PoolId) -> Result<v1::Pool, Failure> {
         Ok(self.shown(id)?.0)
+    }
+
+    fn has_availability_level(&self) -> bool {
+        self.replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
     }
 
     /// The pool as it is in memory, and the revision that shows it.
@@ -63,7 +77,16 @@ impl PoolService {
         request: v1::CreatePoolRequest,
         deadline: Instant,
     ) -> Result<v1::CreatePoolResponse, Failure> {
-        let ((pool, spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
+        let ((pool, mut spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
+        // The mark ignores the default that depends on the feature level, so that every release recognizes a retry.
+        let portable = Box::new(with_default_before_level_4(spec.clone(), request.spec.as_ref()));
+        if !self.has_availability_level() {
+            // This replica may only be behind.
+            self.replica.prepare_read(About::None, None, deadline).await?;
+            if !self.has_availability_level() {
+                spec = (*portable).clone();
+            }
+        }
         if request.validate_only {
             self.replica.prepare_read(About::Pool(&pool), None, deadline).await?;
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
@@ -73,9 +96,10 @@ impl PoolService {
             let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
             return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(would) });
         }
-        let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor };
+        let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor: actor.clone() };
         self.replica.check_level(&command)?;
-        let proposal = marked("CreatePool", request.request.as_ref(), Ok(command))?;
+        let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
+        let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
         let revision = saved_at(&self.replica.propose(proposal, deadline).await?)?;
         let made = self.after(&pool, revision, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(made) })
@@ -101,7 +125,10 @@ impl PoolService {
         let mut merge = 1;
         loop {
             self.replica.prepare_read(About::Pool(&update.pool), None, deadline).await?;
-            let (spec, etag) = self.merge(&request, &update, mark.as_ref())?;
+            let (mut spec, etag) = self.merge(&request, &update, mark.as_ref())?;
+            if !self.has_availability_level() {
+                spec = with_default_before_level_4(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
+            }
             if request.validate_only {
                 return self.preview(&update, &spec, etag);
             }

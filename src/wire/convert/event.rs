@@ -16,6 +16,7 @@ pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
         Fact::ProbeSuspended { pool, .. } | Fact::ProbeResumed { pool, .. } | Fact::StepSuspect { pool, .. } => {
             Some(pool)
         }
+        Fact::PoolOutageBegan { pool, .. } | Fact::PoolOutageEnded { pool, .. } => Some(pool),
         Fact::WaiterQueued { pool, .. } | Fact::WaiterEnded { pool, .. } => Some(pool),
         Fact::Worker(_) | Fact::WorkerNoted { .. } | Fact::ReturnEnded(_) => fact.worker().map(|worker| &worker.pool),
         Fact::SessionOpened { .. }
@@ -76,6 +77,13 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         Fact::StepSuspect { step, workers, of, .. } => {
             made.detail = format!("step {step}, {workers} of {of} workers went to Maintenance for it");
         }
+        Fact::PoolOutageBegan { cause, workers, of, .. } => {
+            let (reason, subject) = reason_out(cause);
+            made.cause = reason;
+            let failing = format!("{workers} of {of} workers are failing");
+            made.detail = if subject.is_empty() { failing } else { format!("{subject}: {failing}") };
+        }
+        Fact::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = reason_out(cause),
         Fact::SessionOpened { agent, session, replaced } => {
             let replaced = replaced.map(|old| format!(", replaces {old}")).unwrap_or_default();
             made.detail = format!("agent {agent}, session {session}{replaced}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use remuda_registry::failure_policy::{FaultRules, JobKey, JobKeyId, Strikes};
+use remuda_registry::failure_policy::{FailureOptions, FaultRules, JobKey, JobKeyId, Strikes, split_job_key};
 use remuda_registry::lease::Declaration;
 use remuda_registry::pool::Pool;
 use remuda_registry::{Command, LogTime};
@@ -72,8 +72,16 @@ pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings
     rules
 }
 
+/// Reads the failure options. Giving `breaker` opts in to suspending probes, unless it says otherwise.
+pub(super) fn options_in(spec: &v1::PoolSpec) -> FailureOptions {
+    FailureOptions {
+        never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
+        advisory_declarations: spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations),
+    }
+}
+
 /// The rules as a message has them, with every default written out.
-pub(super) fn faults_out(rules: &FaultRules) -> v1::FaultSettings {
+pub(super) fn faults_out(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
         declares: declared_out(Some(*declared)).into(),
@@ -84,14 +92,17 @@ pub(super) fn faults_out(rules: &FaultRules) -> v1::FaultSettings {
         worker_jobs: Some(rules.worker_jobs),
         window: Some(duration(rules.window)),
         exit_codes: rules.exit_codes.iter().map(exit_code).collect(),
+        advisory_declarations: options.advisory_declarations,
     }
 }
 
 /// A job key as a message has it.
 pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
+    let (team, key) = split_job_key(key);
     v1::JobKey {
         pool: name::pool_name(pool),
-        key: key.to_string(),
+        team: team.unwrap_or_default().to_owned(),
+        key: key.to_owned(),
         workers: strikes_out(&row.workers),
         fenced: row.blocked.is_some(),
         fenced_at_ms: row.blocked.map_or(0, |at| at.0),
@@ -125,7 +136,8 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
 pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let key: Arc<str> = found.needed_text("key", &request.key, KEY_BYTES_MAX);
+    let team_bytes = split_job_key(&request.key).0.map_or(0, |team| team.len().min(KEY_BYTES_MAX) + "/".len());
+    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + KEY_BYTES_MAX);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::UnfenceJobKey { pool, key, actor, reason }))

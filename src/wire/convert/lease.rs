@@ -114,6 +114,9 @@ pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violation
     let exit_code = request.exit_code.map(u8::try_from);
     found.require(!matches!(exit_code, Some(Err(_))), "exit_code", "must be at most 255");
     let exit_code = exit_code.and_then(Result::ok);
+    let reports_a_job = request.exit_code.is_some() || outcome.declares().is_some();
+    let contradiction = "cannot be combined with `exit_code`, BROKEN or DO_NOT_REUSE";
+    found.require(!(request.not_started && reports_a_job), "not_started", contradiction);
     found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
 }
 
@@ -136,6 +139,7 @@ pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
         JobOutcome::Failure => v1::JobOutcome::Failure,
         JobOutcome::Broken => v1::JobOutcome::Broken,
         JobOutcome::DoNotReuse => v1::JobOutcome::DoNotReuse,
+        JobOutcome::NotStarted => v1::JobOutcome::Unspecified,
     }
 }
 

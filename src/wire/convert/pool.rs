@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message as _;
-use remuda_registry::failure_policy::MaintenanceRules;
+use remuda_registry::failure_policy::{BreakerRules, MaintenanceRules};
 use remuda_registry::pool::{Policy, Pool, PoolSpec};
 use remuda_registry::selector::Selector;
 use remuda_registry::{Command, Millis, PoolId};
@@ -106,6 +106,13 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
             // The root's other settings go with it.
             shown.root = None;
         }
+        if now.failure_options.never_suspend_probes && now.breaker == BreakerRules::default() {
+            // The pool has left `breaker` out. Setting one of its fields opts in to suspending probes, as in CreatePool.
+            let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
+            if mask.iter().any(opts_in) {
+                shown.breaker = None;
+            }
+        }
         mask::copied(SPEC, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
@@ -165,6 +172,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         set(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
     }
     made.faults = failure_policy::faults_in(&mut part, spec.faults.as_ref());
+    made.failure_options = failure_policy::options_in(spec);
     if let Some(breaker) = &spec.breaker {
         made.breaker.share_permille = breaker.share_permille.unwrap_or(made.breaker.share_permille);
         made.breaker.workers = breaker.workers.unwrap_or(made.breaker.workers);
@@ -307,11 +315,12 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
             retired: Some(duration(spec.retention.retired)),
             hold_max_age: Some(duration(spec.retention.hold_max_age)),
         }),
-        faults: Some(failure_policy::faults_out(&spec.faults)),
+        faults: Some(failure_policy::faults_out(&spec.faults, spec.failure_options)),
         breaker: Some(v1::BreakerSettings {
             share_permille: Some(spec.breaker.share_permille),
             workers: Some(spec.breaker.workers),
             window: Some(duration(spec.breaker.window)),
+            suspend_probes: Some(!spec.failure_options.never_suspend_probes),
         }),
     }
 }

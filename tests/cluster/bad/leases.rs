@@ -132,6 +132,7 @@ pub(super) fn giving_back(world: &World) -> Method {
         .refused("STALE_LEASE", &[("secret", bytes(b"guessed"))])
         .bad("outcome", [99.into(), (-1).into()])
         .bad("exit_code", [256.into(), u32::MAX.into()])
+        .any("not_started", "a flag; the wire crate tests what it cannot be combined with")
         .options(world)
 }
 

@@ -48,6 +48,7 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
             .bad("key", ["".into(), long(64), "a\u{0}b".into()])
             .refused("JOB_KEY_NOT_FENCED", &[("key", "never".into())])
+            .refused("JOB_KEY_NOT_FENCED", &[("key", format!("{0}/{0}", "a".repeat(63)).into())])
             .actor()
             .bad("reason", [long(257), "a\u{0}b".into()])
             .options(world),
@@ -207,6 +208,7 @@ impl Method {
         self.bad(&path("job_key"), ["a b".into(), "-a".into(), "Ex.com/a".into(), long(400)])
             .bad(&path("job_key_workers"), [33.into(), u32::MAX.into()])
             .bad(&path("worker_jobs"), [33.into(), u32::MAX.into()])
+            .any(&path("advisory_declarations"), "a flag")
             .bad_duration(&path("window"))
             .bad(&path("window"), ["0.999s".into(), "2592001s".into()])
             .bad_alone(&codes, &[&format!("{codes}[0].code")], [one(0, 1), one(256, 1)])
@@ -234,6 +236,7 @@ impl Method {
         let path = |field: &str| format!("{at}.breaker.{field}");
         self.bad(&path("share_permille"), [1_001.into(), u32::MAX.into()])
             .bad(&path("workers"), [0.into()])
+            .any(&path("suspend_probes"), "a flag")
             .bad_duration(&path("window"))
             .bad(&path("window"), ["9.999s".into(), "86401s".into()])
     }

@@ -56,10 +56,13 @@ impl World {
         }
     }
 
-    /// What the clock demands, but for the ends of leases.
+    /// Drops the ends of leases, or the retries, from the commands that are due.
     pub(super) fn forget_due(&self, due: &mut Vec<Command>) {
         if self.broken == Some(Broken::LoseDue) {
             due.retain(|command| !matches!(command, Command::EndLease { .. }));
+        }
+        if self.broken == Some(Broken::LoseRetries) {
+            due.retain(|command| !matches!(command, Command::RetryWorker { .. }));
         }
     }
 

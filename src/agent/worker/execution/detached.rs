@@ -78,7 +78,8 @@ impl Executions {
         let exit_code = exit.map(|exit| if exit.signal == 0 { exit.code } else { 128 + exit.signal });
         let outcome = if exit_code == Some(0) { JobOutcome::Success } else { JobOutcome::Failure }.into();
         let exit_code = exit_code.map(|code| code.cast_unsigned() & 0xff);
-        let request = ReturnWorkerRequest { worker, job_id: job, epoch, secret, outcome, request: None, exit_code };
+        let request =
+            ReturnWorkerRequest { worker, job_id: job, epoch, secret, outcome, exit_code, ..Default::default() };
         if let Err(error) = self.workers.context().link.ask(&request).await {
             tracing::debug!(worker = request.worker, epoch, %error, "the lease of a detached job has ended otherwise");
         }

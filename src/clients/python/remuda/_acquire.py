@@ -96,7 +96,11 @@ async def _acquire_once(
         # The claim came too late, and the cluster took a worker back: all or none.
         with suppress(Error):
             await asyncio.gather(
-                *(lease.give_back("JOB_OUTCOME_SUCCESS", None) for lease in leases if not lease.is_over)
+                *(
+                    lease.give_back("JOB_OUTCOME_SUCCESS", None, not_started=True)
+                    for lease in leases
+                    if not lease.is_over
+                )
             )
         raise _Again if wait else troubles[0]
     for lease in leases:

@@ -91,7 +91,7 @@ class Lease:
         self.trouble = trouble
         self.troubled.set()
 
-    async def give_back(self, outcome: str, exit_code: int | None) -> str:
+    async def give_back(self, outcome: str, exit_code: int | None, *, not_started: bool = False) -> str:
         """End the lease, and give the name of the return that begins."""
         request = lease_pb2.ReturnWorkerRequest(
             worker=self.worker,
@@ -100,6 +100,7 @@ class Lease:
             secret=self.proof.secret,
             outcome=outcome,
             exit_code=exit_code,
+            not_started=not_started,
         )
         try:
             answer = await self.cluster.write(request, lease_pb2.ReturnWorkerResponse, RETURN)

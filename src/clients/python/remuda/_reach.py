@@ -71,11 +71,11 @@ async def exchange_silent(
 
 
 async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> None:
-    """Return a worker on which nothing was run. By default nothing is said against it."""
+    """Return a worker on which nothing was run. Only clusters below feature level 4 record `outcome`."""
     if lease.is_over:
         return
     with suppress(Error, asyncio.TimeoutError):
-        await asyncio.wait_for(lease.give_back(outcome, None), RETURN)
+        await asyncio.wait_for(lease.give_back(outcome, None, not_started=True), RETURN)
     lease.is_over = True
 
 

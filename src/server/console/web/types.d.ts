@@ -146,6 +146,7 @@ export interface Minute {
 
 export interface JobKey {
   pool: string;
+  team?: string;
   key: string;
   workers?: string[];
   fenced?: boolean;

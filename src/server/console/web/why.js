@@ -227,6 +227,20 @@ export function told(need) {
       href: ofHost(pool, subject),
       link: "See the host",
     }),
+    POOL_OUTAGE: () => ({
+      state: "MAINTENANCE",
+      subject: `${plural(count, "worker")} of ${pool}`,
+      text: `failed the same check: ${reason(first ?? "", rest.join(" "))}. They return when the cause is fixed.`,
+      href: `${href}?state=maintenance`,
+      link: "See the workers",
+    }),
+    ALL_JOBS_FAILING: () => ({
+      state: "MAINTENANCE",
+      subject: pool,
+      text: `has had ${plural(count, "failed job")} in a row, and no success for ${ago}. Its workers stay in service.`,
+      href,
+      link: "See the pool",
+    }),
     PROBE_SUSPENDED: () => ({
       state: "MAINTENANCE",
       subject: `${pool}: probe ${subject}`,

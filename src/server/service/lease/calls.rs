@@ -56,7 +56,7 @@ impl LeaseCalls {
                 let (permit, wait) = (permit.map_err(many)?, wait_of(request.wait.as_ref()));
                 Ok((proposal, ProposedCall::Acquire { call, wait, permit }))
             }
-            Some(Call::ReturnWorker(request)) => Ok((return_proposal(&request)?, ProposedCall::Return)),
+            Some(Call::ReturnWorker(request)) => Ok((return_proposal(&self.replica, &request)?, ProposedCall::Return)),
             Some(Call::CancelAcquire(request)) => Ok((cancel_proposal(&request)?, ProposedCall::Cancel)),
             Some(Call::RenewLeases(_)) | None => {
                 let mut found = Violations::default();

@@ -62,7 +62,12 @@ fn spec() -> v1::PoolSpec {
             flap_window: seconds(60),
             ..Default::default()
         }),
-        breaker: Some(v1::BreakerSettings { share_permille: Some(0), workers: Some(9), window: seconds(10) }),
+        breaker: Some(v1::BreakerSettings {
+            share_permille: Some(0),
+            workers: Some(9),
+            window: seconds(10),
+            suspend_probes: None,
+        }),
         ..Default::default()
     }
 }
@@ -187,8 +192,14 @@ fn every_setting_is_shown_as_it_was_given() {
             worker_jobs: Some(8),
             window: seconds(73),
             exit_codes: vec![v1::ExitCode { code: 74, declares: v1::Declaration::Broken.into() }],
+            advisory_declarations: true,
         }),
-        breaker: Some(v1::BreakerSettings { share_permille: Some(81), workers: Some(82), window: seconds(83) }),
+        breaker: Some(v1::BreakerSettings {
+            share_permille: Some(81),
+            workers: Some(82),
+            window: seconds(83),
+            suspend_probes: Some(false),
+        }),
     };
     let mut shown = pool::spec_out(&create(given.clone()).unwrap());
     // The steps follow from the other settings of cleaning. Thresholds have a test of their own.
@@ -268,6 +279,31 @@ fn hooks_and_a_reset_have_places_in_the_default_plan() {
     let empty = v1::CleaningHooks { clean: Some(v1::CleaningHook::default()), ..Default::default() };
     let refused = cleaned_by(v1::CleaningSettings { hooks: Some(empty), ..Default::default() });
     assert_eq!(fields(refused), ["spec.cleaning.hooks.clean.command"]);
+}
+
+#[test]
+fn only_pools_that_set_breaker_suspend_probes() {
+    let suspends = |spec: &PoolSpec| !spec.failure_options.never_suspend_probes;
+    let with = |breaker| v1::PoolSpec { breaker, ..Default::default() };
+    let update = |now: &PoolSpec, breaker, path: &str| {
+        let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(with(breaker)), ..Default::default() });
+        let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
+        pool::merged(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now).unwrap()
+    };
+    let tuned = Some(v1::BreakerSettings { workers: Some(5), ..Default::default() });
+    let opted_out = Some(v1::BreakerSettings { suspend_probes: Some(false), ..Default::default() });
+
+    let new = create(with(None)).unwrap();
+    assert!(!suspends(&new) && !suspends(&create(with(opted_out)).unwrap()));
+    assert!(suspends(&create(with(tuned)).unwrap()));
+    assert!(!suspends(&update(&new, None, "max_uses")));
+    assert!(suspends(&update(&new, tuned, "breaker.workers")));
+
+    let stored = PoolSpec::default();
+    assert!(suspends(&update(&stored, None, "max_uses")));
+    assert!(!suspends(&update(&stored, opted_out, "breaker.suspend_probes")));
+    let tuned_and_opted_out = update(&create(with(tuned)).unwrap(), opted_out, "breaker.suspend_probes");
+    assert!(!suspends(&update(&tuned_and_opted_out, tuned, "breaker.workers")));
 }
 
 #[test]

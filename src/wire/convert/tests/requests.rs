@@ -65,13 +65,21 @@ fn a_return_needs_epoch_and_secret() {
         secret: vec![1],
         outcome: v1::JobOutcome::Broken.into(),
         exit_code: Some(75),
-        request: None,
+        ..Default::default()
     };
     match lease::return_in(&good).unwrap() {
         Command::BeginReturn { outcome, exit_code, .. } => {
             assert_eq!((outcome, exit_code), (JobOutcome::Broken, Some(75)));
         }
         other => panic!("{other:?}"),
+    }
+    let unused = v1::ReturnWorkerRequest { not_started: true, outcome: 0, exit_code: None, ..good.clone() };
+    assert!(lease::return_in(&unused).is_ok());
+    for contradiction in [
+        v1::ReturnWorkerRequest { exit_code: Some(0), ..unused.clone() },
+        v1::ReturnWorkerRequest { outcome: good.outcome, ..unused },
+    ] {
+        assert_eq!(fields(lease::return_in(&contradiction)), ["not_started"]);
     }
     let bad = v1::ReturnWorkerRequest { outcome: 9, exit_code: Some(256), ..Default::default() };
     assert_eq!(fields(lease::return_in(&bad)), ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]);

@@ -146,6 +146,7 @@ impl Chaos {
             0 | 1 => JobOutcome::Broken,
             2..=4 => JobOutcome::DoNotReuse,
             5..=8 => JobOutcome::Failure,
+            9 if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
         let exit_code = self.rng.chance(100).then(|| u8::try_from(74 + self.rng.below(3)).expect("a small number"));
@@ -259,6 +260,10 @@ impl Chaos {
             let limit = Limit { jobs: has_key.clone(), each: Some("job-key".into()), workers: 2 };
             let limits = self.seq.is_multiple_of(2).then_some(limit).into_iter().collect();
             spec.placement.sharing = Sharing { share_by: Some("job-key".into()), make_way: Some(has_key), limits };
+        }
+        if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL {
+            spec.failure_options.never_suspend_probes = self.seq.is_multiple_of(4);
+            spec.failure_options.advisory_declarations = self.seq.is_multiple_of(5);
         }
         if self.seq.is_multiple_of(9) {
             let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();

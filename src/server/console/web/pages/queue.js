@@ -65,7 +65,8 @@ function waits(waiter, all, told) {
 }
 
 /** @param {JobKey} key @param {number} most workers that its jobs may leave dirty */
-function held({ pool, key, workers = [], fenced }, most) {
+function held({ pool, team, key: label, workers = [], fenced }, most) {
+  const key = team ? `${team}/${label}` : label;
   const names = workers.map((worker, i) => [
     i ? ", " : "",
     h("a", { href: address(`${pool}/workers/${worker}`) }, worker),
