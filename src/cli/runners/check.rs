@@ -4,7 +4,7 @@
 
 use remuda_client::execution::Output;
 use remuda_client::{Acquire, Client, Lease};
-use remuda_wire::v1::{JobOutcome, PoolSpec};
+use remuda_wire::v1::PoolSpec;
 use reqwest::Url;
 
 use super::Settings;
@@ -77,7 +77,7 @@ pub(super) async fn check(
     let lease =
         waiting::for_workers(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await).await?;
     let on_worker = look(client, &lease, settings, &program).await;
-    client.begin_return(lease.key(), JobOutcome::Success).await?;
+    client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
     let is_here = program.server.parse().is_ok_and(|url| super::http::is_here(&url));
     let mut lines = vec![format!("As a job on {}:", cells::short(lease.worker().as_str()))];

@@ -456,6 +456,13 @@ impl<S: Source> Engine<S> {
         let status = status.filter(|_| !self.has_server() && !matches!(end, End::Dismissed));
         self.report(runner, lease, &end);
         let has_left_job_waiting = has_run && known.job.is_none();
+        // Without a server, a runner that was started may have run a job that nobody has reported.
+        let is_unused = known.job.is_none()
+            && match end {
+                End::Dismissed | End::NotRegistered(_) => true,
+                End::NotStarted(_) => status.is_none(),
+                End::Exited(..) | End::Lost(_) => !has_run || (self.has_server() && !runner.may_have_job()),
+            };
         if !matches!(end, End::Exited(..) | End::Dismissed) {
             known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
         }
@@ -475,9 +482,11 @@ impl<S: Source> Engine<S> {
             _ => {}
         }
         tokio::join!(self.describe(lease, &known, None), sleep(keep));
-        while let Err(WorkerReturnError::Unfinished { .. }) =
-            self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await
-        {
+        let return_worker = async || match is_unused {
+            true => self.client.return_unused(lease.key()).await,
+            false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
+        };
+        while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
             sleep(AGAIN).await;
         }
         self.client.let_go(lease);
