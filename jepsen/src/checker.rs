@@ -6,6 +6,8 @@
 //!   watch-N, endings ──────────┼──> promises    one judge each, shared with the simulation
 //!                              ├──> receipts    what made each worker count as clean
 //!   details.jsonl ─────────────┼──> details     how long leases last, how workers are shown
+//!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
+//!                              ├──> recovers    healthy workers are back in service at the end
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
 //!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the members
@@ -17,6 +19,7 @@
 //!
 //! Never here: how any one judge works.
 
+mod acceptance;
 mod clusters;
 mod coverage;
 mod details;
@@ -25,6 +28,7 @@ mod lineage;
 mod members;
 mod promises;
 mod receipts;
+mod recovers;
 mod resource;
 mod session;
 
@@ -35,12 +39,13 @@ use clap::ValueEnum as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op, WatchItem};
 use serde::{Deserialize, Serialize};
 
-use crate::generator::{Family, Fault};
+use crate::generator::{Family, Fault, word};
 use crate::history::{self, Line};
 use crate::store::Store;
 use crate::trial::Trial;
 use crate::verdict::{Finding, Validity};
 use crate::{dump, edn, wgl, witness};
+pub(crate) use acceptance::CriterionCounts;
 use clusters::Run;
 
 /// What the judging of a run came to.
@@ -60,6 +65,9 @@ pub(crate) struct Results {
     /// What there was to see.
     #[serde(default)]
     pub(crate) seen: RunFigures,
+    /// How often each acceptance criterion was exercised. It is empty if the run restored a cluster or has no log.
+    #[serde(default)]
+    pub(crate) criteria: CriterionCounts,
     /// By checker.
     pub(crate) findings: Vec<Finding>,
 }
@@ -114,6 +122,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let events = logs.events.len() as u64;
     let (calls, mut placed) = (ops.len() as u64, 0);
     let (successions, said) = (store.successions()?, store.details()?);
+    let mut criteria = CriterionCounts::new();
     if !successions.is_empty() {
         let (work, details) = (store.work()?, said.unwrap_or_default());
         let run = Run { logs, ops, watches, endings, work, details };
@@ -125,6 +134,16 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
         let removals = guests.then(|| promises::removals(said.as_deref().unwrap_or_default()));
         findings.extend([witness::judge(&trial), wgl::lease::judge(&trial)]);
+        let input = acceptance::Input {
+            events: &logs.events,
+            ops: &ops,
+            details: said.as_deref().unwrap_or_default(),
+            watches: &watches,
+        };
+        let (acceptance, counts) = acceptance::judge(&input, &test.required_criteria);
+        criteria = counts;
+        findings.push(acceptance);
+        findings.extend(endings.as_ref().map(|endings| recovers::judge(&logs.events, &ops, &endings.workers)));
         findings.extend(said.map(|said| details::judge(&trial, &said)));
         placed = witness::placed(&trial) as u64;
         findings.extend(store.work()?.map(|work| resource::judge(&work, &logs.events)));
@@ -141,6 +160,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         events,
         seconds: began.elapsed().as_secs_f64(),
         seen,
+        criteria,
         findings,
     };
     store.write("results.json", &results)?;
@@ -191,6 +211,9 @@ fn first_answers(mut ops: Vec<Op>, events: &[Event]) -> Vec<Op> {
 /// The results for people.
 pub(crate) fn show(results: &Results) -> String {
     let mut text = String::new();
+    for (criterion, count) in &results.criteria {
+        text.push_str(&format!("covered  {:<18} {count:>9} times\n", word(*criterion)));
+    }
     for finding in &results.findings {
         let word = match finding.validity {
             Validity::Valid => "valid  ",

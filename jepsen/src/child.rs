@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result};
 
 use crate::checker::Results;
 
-/// A quick run that has not ended by then never will: it takes 90 s, as much again on a slow
-/// machine, and a minute more for a cluster that does not recover.
-pub(crate) const QUICK_MAX: Duration = Duration::from_secs(300);
+/// A quick run that has not ended by then never will: it takes 90 s, up to four minutes more on a slow
+/// machine, and two more for a cluster that does not recover.
+pub(crate) const QUICK_MAX: Duration = Duration::from_secs(450);
 /// Between two looks whether a run has ended.
 const LOOK: Duration = Duration::from_millis(100);
 

@@ -10,6 +10,7 @@
 //!   lister    workers in pages                 puppet    an agent that reports late
 //!   guest     calls under accounts that end    earlier   an earlier release's command as one more client
 //!   sharer    teams in a shared pool           quitter   acquires that are cancelled
+//!   scenarios health checks on a defective host
 //! ```
 //!
 //! Never here: a judgment, and faults.
@@ -25,6 +26,7 @@ mod operator;
 mod puppet;
 mod quitter;
 mod repeater;
+mod scenarios;
 mod sharer;
 
 use std::sync::Arc;
@@ -48,6 +50,7 @@ use crate::trial::pool_of;
 pub(crate) use earlier::call_by_command;
 pub(crate) use hosts::{Hosts, Work};
 pub(crate) use keeper::KEPT;
+pub(crate) use scenarios::ScenarioProgress;
 
 /// Bounds of one call.
 mod limits {
@@ -96,6 +99,8 @@ pub(crate) struct Load {
     pub(crate) planned: bool,
     /// When the clients began.
     pub(crate) began: std::time::Instant,
+    /// The progress of the health scenarios.
+    pub(crate) scenarios: ScenarioProgress,
 }
 
 impl Load {
@@ -117,10 +122,25 @@ struct HeldLease {
     secret: [u8; 32],
 }
 
+impl HeldLease {
+    /// Builds the request that returns this lease. Any outcome other than success comes with a failing exit status.
+    fn return_request(&self, outcome: v1::JobOutcome) -> v1::ReturnWorkerRequest {
+        v1::ReturnWorkerRequest {
+            worker: self.worker.clone(),
+            job_id: self.job.clone(),
+            epoch: self.epoch,
+            secret: self.secret.to_vec(),
+            outcome: outcome.into(),
+            exit_code: (outcome != v1::JobOutcome::Success).then_some(1),
+            ..Default::default()
+        }
+    }
+}
+
 /// What an acquire asks for.
 #[derive(Debug, Clone, Copy)]
-struct Demand {
-    pool: &'static str,
+struct Demand<'a> {
+    pool: &'a str,
     /// How long it may wait, in milliseconds.
     wait_ms: u64,
     /// Seconds that the lease lasts without a renewal; zero: as the pool has it.
@@ -129,7 +149,7 @@ struct Demand {
     team: Option<&'static str>,
 }
 
-impl Demand {
+impl Demand<'_> {
     fn waiting(wait_ms: u64) -> Self {
         Self { pool: POOL, wait_ms, ttl: 0, team: None }
     }
@@ -196,6 +216,7 @@ impl Worker {
             Wish::Play => self.play().await,
             Wish::Tend => self.tend().await,
             Wish::Share(team) => self.share(team).await,
+            Wish::Scenario(scenario) => self.run_scenario(scenario).await,
             Wish::Visit => self.visit().await,
             Wish::Acquire => self.acquire(Demand::waiting(0)).await,
             Wish::Wait(millis) => self.acquire(Demand::waiting(millis)).await,
@@ -207,7 +228,7 @@ impl Worker {
                 Ok(())
             }
             Wish::Renew => match self.held.clone() {
-                Some(held) => self.renew(held, true).await,
+                Some(held) => self.renew(held, true).await.map(drop),
                 None => Ok(()),
             },
             Wish::Return => match self.held.take() {
@@ -218,7 +239,7 @@ impl Worker {
             Wish::RenewStale => match old(&self.ended, &mut self.stream) {
                 Some(held) => {
                     self.work_on(&held)?;
-                    self.renew(held, false).await
+                    self.renew(held, false).await.map(drop)
                 }
                 None => Ok(()),
             },
@@ -233,7 +254,7 @@ impl Worker {
     }
 
     /// The zone and the priority that it wants: often none.
-    fn wants(&mut self, demand: &Demand) -> (Option<usize>, u32) {
+    fn wants(&mut self, demand: &Demand<'_>) -> (Option<usize>, u32) {
         if demand.pool != POOL {
             return (None, 0);
         }
@@ -243,7 +264,7 @@ impl Worker {
         (zone, u32::try_from(self.stream.below(steps.into())).unwrap_or(0))
     }
 
-    async fn acquire(&mut self, demand: Demand) -> Result<()> {
+    async fn acquire(&mut self, demand: Demand<'_>) -> Result<()> {
         let job = format!("job-{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
         let job = demand.team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, true));
         let (zone, priority) = self.wants(&demand);
@@ -292,7 +313,7 @@ impl Worker {
 
     async fn fulfil_renewal(&mut self) -> Result<()> {
         match self.held.clone() {
-            Some(held) => self.renew(held, true).await,
+            Some(held) => self.renew(held, true).await.map(drop),
             None => Ok(()),
         }
     }
@@ -311,7 +332,8 @@ impl Worker {
         self.load.details.put(&Detail::Renewed { worker, epoch, revision, lasts })
     }
 
-    async fn renew(&mut self, held: HeldLease, live: bool) -> Result<()> {
+    /// Renews a lease. Returns `true` if it was granted more time.
+    async fn renew(&mut self, held: HeldLease, live: bool) -> Result<bool> {
         let call = Call::Renew { worker: bare(&held.worker), epoch: held.epoch };
         let renewal =
             v1::Renewal { worker: held.worker.clone(), epoch: held.epoch, secret: held.secret.to_vec(), ttl: None };
@@ -331,7 +353,9 @@ impl Worker {
         } else if live && matches!(answer, Answer::Ok { .. }) {
             self.work_on(&held)?;
         }
-        self.complete(&call, node, answer, 1)
+        let renewed = matches!(answer, Answer::Ok { .. });
+        self.complete(&call, node, answer, 1)?;
+        Ok(renewed)
     }
 
     /// Does something on the worker's host, which looks at nothing but the token. A puppet has none.
@@ -343,30 +367,25 @@ impl Worker {
     }
 
     async fn give_back(&mut self, held: HeldLease) -> Result<()> {
-        let call =
-            Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared: false };
-        let request = v1::ReturnWorkerRequest {
-            worker: held.worker.clone(),
-            job_id: held.job.clone(),
-            epoch: held.epoch,
-            secret: held.secret.to_vec(),
-            outcome: v1::JobOutcome::Success.into(),
-            exit_code: None,
-            not_started: false,
-            request: None,
-        };
+        let worker = held.worker.clone();
+        let begun = matches!(self.return_with_outcome(held, v1::JobOutcome::Success).await?, Answer::Ok { .. });
+        if begun && self.role == Role::Follower { self.follow(&worker).await } else { Ok(()) }
+    }
+
+    /// Returns a worker, records the call, and returns the response.
+    async fn return_with_outcome(&mut self, held: HeldLease, outcome: v1::JobOutcome) -> Result<Answer> {
+        let declared = matches!(outcome, v1::JobOutcome::DoNotReuse | v1::JobOutcome::Broken);
+        let call = Call::Return { worker: bare(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
         self.invoke(&call)?;
-        let answered = self.client.write_with(self.patience(), request).await;
+        let answered = self.client.write_with(self.patience(), held.return_request(outcome)).await;
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
         let (answer, node) = match &answered {
             Ok(answered) => answer::returned(&answered.answer)?,
             Err(error) => answer::failed(error),
         };
-        let worker = held.worker.clone();
         self.remember(held);
-        let begun = matches!(answer, Answer::Ok { .. });
-        self.complete(&call, node, answer, attempt)?;
-        if begun && self.role == Role::Follower { self.follow(&worker).await } else { Ok(()) }
+        self.complete(&call, node, answer.clone(), attempt)?;
+        Ok(answer)
     }
 
     /// Looks at a worker until it is clean, or another client's.
@@ -432,6 +451,7 @@ impl Worker {
             | Role::Quitter
             | Role::Tender
             | Role::Sharer(_)
+            | Role::Scenario(_)
             | Role::Puppet => Patience::within(limits::CALL),
             // It soon asks another replica: its lease may end meanwhile.
             Role::Holder => Patience { total: limits::CALL, attempt: limits::SHORT, ..Patience::default() },
@@ -454,6 +474,7 @@ impl Worker {
             | Role::Puppet
             | Role::Tender
             | Role::Sharer(_)
+            | Role::Scenario(_)
             | Role::Keeper => Patience::waiting(wait),
         }
     }

@@ -5,12 +5,14 @@
 //!   replica i   namespace r{i}   fabric 10.77.0.{i}        disk: ext4 on a loop device, mounted at {room}/disk-{i}
 //!                                side way 10.78.{i}.2      never broken: for its admin port
 //!   agent j     namespace a{j}   fabric 10.77.0.{50+j}
+//!   health agent, the same with j = 9: see `health_host.rs`
 //!   clients     the harness      fabric 10.77.0.100
 //! ```
 //!
 //! Never here: faults, and calls of clients.
 
 mod disk;
+mod health_host;
 mod http;
 mod looks;
 mod members;
@@ -32,6 +34,7 @@ use remuda_client::{Client, Patience};
 use remuda_wire::v1;
 
 pub(crate) use disk::{Disk, throttle};
+pub(crate) use health_host::{UntidyJob, set_healthy};
 pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
@@ -41,6 +44,7 @@ pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
 use crate::sandbox::tool;
+use crate::scenario::Scenario;
 use crate::trial::pool_of;
 
 /// Bounds on a loaded machine.
@@ -60,6 +64,9 @@ mod limits {
     /// For the whole log of a replica: ten minutes under load leave some hundred thousand events.
     pub(super) const LOG: Duration = Duration::from_secs(300);
 }
+
+/// The time in which a healthy worker must be back in service once faults have stopped.
+pub(crate) const RECOVERY_TIMEOUT: Duration = limits::REST;
 
 /// The clients' port.
 const CLIENT_PORT: u16 = 7400;
@@ -98,6 +105,8 @@ pub(crate) struct Cluster {
     pub(crate) spares: Vec<Replica>,
     /// Agents' processes.
     pub(crate) agents: Vec<Process>,
+    /// The agent of the health scenarios, in runs that have them. Agent faults do not target it.
+    pub(crate) health_agent: Option<Process>,
     /// The harness's own client, for questions that are no part of the history.
     pub(crate) client: Client,
     /// One client for each replica and each spare.
@@ -145,12 +154,20 @@ impl Cluster {
             shape.write(&format!("agent-{id}"), &shape.agent_config(id))?;
             agents.push(shape.process(format!("agent-{id}"), &name, "agent", shape.earlier.is_some()));
         }
+        let mut health_agent = None;
+        if shape.scenarios {
+            let name = format!("a{}", health_host::AGENT);
+            add_namespace(&name)?;
+            fabric.attach(AGENT_NODES + node(health_host::AGENT), Some(&name))?;
+            health_agent = Some(health_host::create(&shape, &name)?);
+        }
         fabric.start();
         let all = 1..=shape.replicas + shape.spares;
         let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
         let singles = all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
         let (places, restored, inherited) = (Mutex::default(), false, BTreeSet::new());
-        let mut cluster = Self { replicas, spares, agents, client, singles, shape, places, restored, inherited };
+        let mut cluster =
+            Self { replicas, spares, agents, health_agent, client, singles, shape, places, restored, inherited };
         for id in 1..=cluster.shape.replicas {
             cluster.start_replica(id)?;
         }
@@ -207,10 +224,36 @@ impl Cluster {
         }
         self.make_pool(POOL, self.shape.pool()).await?;
         self.make_pool(PUPPETS, shape::puppets()).await?;
-        for agent in &mut self.agents {
+        if self.shape.scenarios {
+            health_host::start_service().await?;
+            for scenario in Scenario::all() {
+                self.make_pool(&scenario.pool(), health_host::pool(scenario)?).await?;
+            }
+        }
+        for agent in self.agents.iter_mut().chain(&mut self.health_agent) {
             agent.start()?;
         }
-        self.at_rest().await.map(drop)
+        self.at_rest().await?;
+        let available = self.await_scenario_workers().await;
+        ensure!(available, "the workers of the health scenarios did not become Available; see nodes/agent-health.log");
+        Ok(())
+    }
+
+    /// Waits until all workers of the health scenarios are Available. Returns `false` after [`RECOVERY_TIMEOUT`].
+    pub(crate) async fn await_scenario_workers(&self) -> bool {
+        if !self.shape.scenarios {
+            return true;
+        }
+        let expected: usize = Scenario::all().map(|scenario| scenario.workers().len()).sum();
+        let is_available = |worker: &&v1::Worker| {
+            Scenario::of_worker(&worker.name).is_some() && worker.state() == v1::worker::State::Available
+        };
+        let all_available = async {
+            while self.all_workers().await.unwrap_or_default().iter().filter(is_available).count() < expected {
+                tokio::time::sleep(limits::LOOK).await;
+            }
+        };
+        tokio::time::timeout(RECOVERY_TIMEOUT, all_available).await.is_ok()
     }
 
     /// Makes the pool of workload `share`.

@@ -14,6 +14,8 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::Condition;
 use serde::{Deserialize, Serialize};
 
+use crate::scenario::Observation;
+
 /// The values of the label `zone`. Every other worker is in each.
 pub(crate) const ZONES: [&str; 2] = ["a", "b"];
 
@@ -52,6 +54,8 @@ pub(crate) enum Detail {
     Guest { process: u64, account: String },
     /// An operator asked then to remove a guest's account, on the history's clock. Then it was said to be gone, at this revision.
     Removed { account: String, asked: u64, answered: Option<(u64, u64)> },
+    /// The client of a health scenario made this observation.
+    Observed(Observation),
 }
 
 /// What a read showed.

@@ -12,7 +12,7 @@
 //!   environment   sandbox, kernel, fabric, cluster         judging       trial, model, witness, wgl, dump, checker, verdict
 //!   one run       seed, generator, client, details,        its proof     synthetic, lies, agreement, bench, answers
 //!                 traffic, watcher, nemesis, run, child,   many runs     rows, families, soak, mutants, shrink
-//!                 probe                                                hours
+//!                 probe, scenario                                      hours
 //!   its folder    history, edn, store                      for people    report
 //! ```
 //!
@@ -46,6 +46,7 @@ mod report;
 mod rows;
 mod run;
 mod sandbox;
+mod scenario;
 mod seed;
 mod shrink;
 mod soak;

@@ -166,7 +166,7 @@ impl Nemesis<'_> {
                 replica.process.start()?;
             }
         }
-        for agent in &mut self.cluster.agents {
+        for agent in self.cluster.agents.iter_mut().chain(&mut self.cluster.health_agent) {
             if let Some(status) = agent.ended() {
                 self.recorder.nemesis("crashed", json!({ "process": agent.name, "status": status }))?;
                 agent.kill()?;

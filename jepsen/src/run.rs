@@ -27,6 +27,7 @@ use crate::generator::{Family, Fault, PlannedFault, Workload};
 use crate::history::Recorder;
 use crate::nemesis::Nemesis;
 use crate::report;
+use crate::scenario::{Criterion, Scenario};
 use crate::seed::Seed;
 use crate::store::{Endings, Store, Test};
 use crate::traffic::Traffic;
@@ -59,6 +60,9 @@ mod floors {
     pub(super) const PER_MINUTE: f64 = 0.2;
     /// Of every ten faults of a kind, so many must be shown to take effect; of a single one, that one.
     pub(super) const EFFECTIVE: u64 = 9;
+    /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many milliseconds. Unlike the
+    /// quick run, it cannot continue until it has done so.
+    pub(super) const CRITERIA_FROM_MS: u64 = 300_000;
 }
 
 /// Agents: one is killed, another goes on.
@@ -98,6 +102,12 @@ impl Options {
     /// Whether a fault of this family is planned.
     pub(crate) fn has(&self, family: Family) -> bool {
         self.schedule.iter().any(|planned| planned.fault.family() == family)
+    }
+
+    /// Returns `true` if the run includes the health scenarios. They need the current failure policy, which an upgrade starts
+    /// without, and a single log, which a restore replaces.
+    pub(crate) fn has_scenarios(&self) -> bool {
+        !self.has(Family::Upgrade) && !self.has(Family::Restore)
     }
 }
 
@@ -169,6 +179,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         agents: AGENTS,
         workers: WORKERS,
         failpoints: options.full && has_failpoints(&remuda)?,
+        scenarios: options.has_scenarios(),
         security: options.has(Family::Access).then(|| Security::make(&remuda, options.replicas)).transpose()?,
         remuda,
         earlier: options.earlier.clone(),
@@ -212,6 +223,10 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
     } else {
         floors::FAILOVERS
     };
+    let requires_criteria = options.has_scenarios() && (!options.full || millis >= floors::CRITERIA_FROM_MS);
+    let is_required = |criterion: &Criterion| {
+        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == floors::FAILOVERS)
+    };
     Ok(Test {
         name: options.name.clone(),
         seed: options.seed,
@@ -221,6 +236,7 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
         required_changes: least(floors::CHANGES),
         required_faults: planned.into_iter().map(|(fault, n)| (fault.name(), shown(fault, n))).collect(),
         required_failovers: failovers,
+        required_criteria: Criterion::all().filter(is_required).map(|criterion| (criterion, 1)).collect(),
         options: serde_json::to_value(StoredOptions::from(options, remuda))?,
     })
 }
@@ -243,11 +259,12 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
     let recorded = Arc::clone(&recorder);
     let mut nemesis =
         Nemesis { cluster: &mut cluster, fabric: &fabric, recorder: recorded, cuts, gaps, store, successions };
+    traffic.scenarios().set_active(true);
     let mut until = None;
     for (turn, planned) in options.schedule.iter().cycle().enumerate() {
         if turn >= options.schedule.len() {
             let until = *until.get_or_insert_with(|| Instant::now() + limits::LONGER);
-            if options.full || has_seen_enough(&recorder) || Instant::now() > until {
+            if options.full || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
                 break;
             }
         }
@@ -258,6 +275,7 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
         }
     }
     nemesis.end()?;
+    traffic.scenarios().set_active(false);
     let (cuts, gaps) = (std::mem::take(&mut nemesis.cuts), std::mem::take(&mut nemesis.gaps));
     say("healed");
     tokio::time::sleep(limits::AFTER).await;
@@ -291,15 +309,18 @@ async fn run(options: &Options, shape: Shape, store: &Store) -> Result<()> {
 }
 
 /// Whether a quick run may end: the rest of what it must show does not depend on the machine's speed.
-fn has_seen_enough(recorder: &Recorder) -> bool {
+fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
     let seen = recorder.progress();
-    seen.calls >= floors::CALLS && seen.changes >= floors::CHANGES
+    seen.calls >= floors::CALLS && seen.changes >= floors::CHANGES && traffic.scenarios().is_complete()
 }
 
 /// Every order of an operator is taken back, and every worker free.
 async fn rest(cluster: &Cluster) -> Result<()> {
     cluster.back_in_use(true).await?;
-    cluster.at_rest().await.map(drop)
+    cluster.at_rest().await?;
+    // The checker `recovers` reports the workers that do not come back.
+    cluster.await_scenario_workers().await;
+    Ok(())
 }
 
 /// A cluster that does not come to rest with nothing broken breaks its promise; a harness that cannot go on breaks none.
@@ -316,7 +337,7 @@ fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
         // A puppet's agent has ended with the clients.
-        agent_alive: is_ours(worker),
+        agent_alive: is_ours(worker) || Scenario::of_worker(&worker.name).is_some(),
         holder_alive: false,
     };
     Endings {

@@ -24,6 +24,7 @@ use remuda_tests::guarantees::history::{Condition, Cut, Ending, Watch, WatchItem
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::checker::CriterionCounts;
 use crate::checker::jobs::ListedJob;
 use crate::client::Work;
 use crate::cluster::Sample;
@@ -55,6 +56,9 @@ pub(crate) struct Test {
     /// Least changes of the leader's term.
     #[serde(default)]
     pub(crate) required_failovers: u64,
+    /// The minimum number of times that each acceptance criterion must be exercised.
+    #[serde(default)]
+    pub(crate) required_criteria: CriterionCounts,
     /// Everything else that was decided before the run, for people.
     #[serde(default)]
     pub(crate) options: serde_json::Value,

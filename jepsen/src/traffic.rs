@@ -11,13 +11,14 @@ use remuda_client::Client;
 use remuda_tests::guarantees::in_turn::TEAMS;
 use tokio::task::JoinSet;
 
-use crate::client::{Hosts, Load, call_by_command, work};
+use crate::client::{Hosts, Load, ScenarioProgress, call_by_command, work};
 use crate::cluster::Cluster;
 use crate::details::Details;
 use crate::dump::bare;
 use crate::generator::{Family, Role, Workload, roles, standing};
 use crate::history::Recorder;
 use crate::run::Options;
+use crate::scenario::Scenario;
 use crate::seed::Seed;
 use crate::store::Store;
 use crate::watcher;
@@ -84,6 +85,7 @@ impl Traffic {
             hosts,
             pause: PAUSE,
             began: std::time::Instant::now(),
+            scenarios: ScenarioProgress::default(),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
         });
         let mut clients = JoinSet::new();
@@ -101,6 +103,9 @@ impl Traffic {
             others.push(Role::Tender);
             others.extend((0..SHARERS * TEAMS.len()).map(|number| Role::Sharer(number % TEAMS.len())));
         }
+        if options.has_scenarios() {
+            others.extend(Scenario::all().map(Role::Scenario));
+        }
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {
             let client = match role {
@@ -113,6 +118,11 @@ impl Traffic {
             clients.spawn(work(Arc::clone(&load), client, singles.clone(), role, stream));
         }
         Ok(Self { load, clients, watchers })
+    }
+
+    /// Returns the handle that starts and stops the health scenarios and reports their progress.
+    pub(crate) fn scenarios(&self) -> &ScenarioProgress {
+        &self.load.scenarios
     }
 
     /// Clients end their last call; watchers stay.

@@ -86,7 +86,7 @@ pub(super) fn judge(trial: &Trial, details: &[Detail]) -> Finding {
 /// Where it is true; `None` of what is no answer.
 fn revision(detail: &Detail) -> Option<u64> {
     match detail {
-        Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } => None,
+        Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => None,
         Detail::Granted { revision, .. }
         | Detail::Renewed { revision, .. }
         | Detail::Drained { revision, .. }
@@ -135,7 +135,7 @@ impl<'a> Judge<'a> {
     fn hear(&mut self, detail: &Detail) {
         let now = self.model.now();
         match detail {
-            Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } => {}
+            Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => {}
             Detail::Granted { worker, epoch, revision, until, ttl } => {
                 self.require(*ttl == 0 || *until >= now + ttl, || {
                     format!(

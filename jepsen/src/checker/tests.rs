@@ -9,6 +9,7 @@ use super::check;
 use crate::details::Detail;
 use crate::history::{Recorder, RequestInfo};
 use crate::lies;
+use crate::scenario::Criterion;
 use crate::seed::Seed;
 use crate::store::{Endings, Store, Test};
 use crate::synthetic::{Shape, SyntheticHistory, make};
@@ -52,6 +53,7 @@ fn stored(folder: &Path, made: &SyntheticHistory, reads: u64) -> Store {
         required_changes: 0,
         required_faults: [].into(),
         required_failovers: 0,
+        required_criteria: [].into(),
         options: Value::Null,
     };
     std::fs::write(folder.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
@@ -175,10 +177,11 @@ type Change = fn(&mut Test);
 
 #[test]
 fn each_floor_that_is_missed_makes_a_run_unknown() {
-    let changes: [(&str, Change); 4] = [
+    let changes: [(&str, Change); 5] = [
         ("calls", |test| test.required_calls = 100_000),
         ("acknowledged changes", |test| test.required_changes = 100_000),
         ("failovers", |test| test.required_failovers = 100),
+        ("disk-threshold", |test| test.required_criteria = [(Criterion::DiskThreshold, 1)].into()),
         ("kill-leader", |test| test.required_faults = [("kill-leader".to_owned(), 1)].into()),
     ];
     for (missing, change) in changes {

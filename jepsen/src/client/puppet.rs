@@ -7,15 +7,16 @@
 //!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted ─> again: the same ─> lease, return
 //! ```
 //!
-//! At times it first reports that run 1 has failed: no real cleaning fails in a quick run.
+//! At times it first reports that run 1 has failed. It also returns some workers with `do_not_reuse`, because it can replace a
+//! retired worker and a real agent cannot.
 //!
 //! Never here: what a real agent does.
 
 use anyhow::Result;
-use remuda_tests::guarantees::history::{Call, Condition};
+use remuda_tests::guarantees::history::{Answer, Call, Condition};
 use remuda_wire::v1;
 
-use super::{Demand, Worker, answer};
+use super::{Demand, HeldLease, Worker, answer};
 use crate::cluster::{PUPPET_STEP, PUPPETS};
 use crate::dump::bare;
 use crate::history::RequestInfo;
@@ -24,6 +25,8 @@ use crate::history::RequestInfo;
 const AGENT: &str = "puppet-agent";
 /// One of so many cleanings fails at first.
 const FAILS_EVERY: u64 = 3;
+/// One in this many workers is returned with `do_not_reuse` after its first lease.
+const DECLARES_EVERY: u64 = 4;
 
 /// What it remembers.
 #[derive(Debug, Default)]
@@ -49,6 +52,7 @@ impl Worker {
             Some(Condition::Available) => {
                 self.acquire(Demand { pool: PUPPETS, wait_ms: 0, ttl: 0, team: None }).await?;
                 match self.held.take() {
+                    Some(held) if self.puppet.number % DECLARES_EVERY == 1 => self.return_for_good(held).await,
                     Some(held) => self.give_back(held).await,
                     None => Ok(()),
                 }
@@ -59,6 +63,14 @@ impl Worker {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns a worker with `do_not_reuse`.
+    async fn return_for_good(&mut self, held: HeldLease) -> Result<()> {
+        if let Answer::Ok { .. } = self.return_with_outcome(held, v1::JobOutcome::DoNotReuse).await? {
+            self.load.scenarios.note_declaration();
+        }
+        Ok(())
     }
 
     /// Cleans a worker whose open run is known, by way of a new session and a new run.

@@ -32,11 +32,11 @@ pub(super) const PROBE: &str = "check";
 /// The script by which every worker's health is checked in a full run.
 const CHECK: &str = "check";
 
-fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+pub(super) fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-fn millis(millis: i32) -> Option<prost_types::Duration> {
+pub(super) fn millis(millis: i32) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds: 0, nanos: millis * 1_000_000 })
 }
 
@@ -165,12 +165,14 @@ pub(crate) struct Shape {
     pub(crate) full: bool,
     /// The executable has failpoints, and replicas get theirs.
     pub(crate) failpoints: bool,
+    /// Whether the cluster has the pools and the agent of the health scenarios.
+    pub(crate) scenarios: bool,
     /// All ports have TLS, and take nobody without an account; else all is in plain text and for everybody.
     pub(crate) security: Option<Security>,
 }
 
 /// Where an agent has its state.
-fn agent_state(id: u64) -> PathBuf {
+pub(super) fn agent_state(id: u64) -> PathBuf {
     room().join(format!("agent-{id}"))
 }
 
@@ -246,12 +248,18 @@ impl Shape {
         )
     }
 
-    pub(super) fn agent_config(&self, id: u64) -> String {
+    /// Returns an agent's settings without its workers.
+    pub(super) fn agent_settings(&self, id: u64) -> String {
         let endpoints: Vec<String> = (1..=self.replicas).flat_map(|id| self.endpoints(id)).collect();
         let security = self.security.as_ref().map(|_| Security::of_agent());
         let listen = format!("{}:7500", address(AGENT_NODES + node(id)));
         let mut text = settings::agent(&endpoints, agent_state(id).as_ref(), &listen);
         let _ = write!(text, "insecure = {}\n{}", security.is_none(), security.unwrap_or_default());
+        text
+    }
+
+    pub(super) fn agent_config(&self, id: u64) -> String {
+        let mut text = self.agent_settings(id);
         for worker in 1..=self.workers {
             let number = (id - 1) * self.workers + worker;
             let zone = zone_of(&format!("{POOL}/w-{number}")).map_or("", |zone| ZONES[zone]);
@@ -328,7 +336,19 @@ mod tests {
         let (remuda, logs) = (PathBuf::from("/new/remuda"), PathBuf::new());
         let earlier = Some(PathBuf::from("/old/remuda"));
         let (full, failpoints, security) = (false, false, None);
-        Shape { replicas: 3, spares, agents: 1, workers: 1, remuda, earlier, logs, full, failpoints, security }
+        Shape {
+            replicas: 3,
+            spares,
+            agents: 1,
+            workers: 1,
+            remuda,
+            earlier,
+            logs,
+            full,
+            failpoints,
+            scenarios: false,
+            security,
+        }
     }
 
     #[test]

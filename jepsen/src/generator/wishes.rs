@@ -5,6 +5,7 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use crate::scenario::Scenario;
 use crate::seed::Stream;
 
 /// What clients are mostly there for.
@@ -67,6 +68,8 @@ pub(crate) enum Role {
     Tender,
     /// It runs jobs of this team there.
     Sharer(usize),
+    /// The client runs this health scenario.
+    Scenario(Scenario),
 }
 
 /// Operators at most. Each has workers of its own, so that none undoes what another has just done.
@@ -150,6 +153,8 @@ pub(crate) enum Wish {
     Tend,
     /// To run a job of this team there.
     Share(usize),
+    /// To run one round of this health scenario.
+    Scenario(Scenario),
 }
 
 /// What a client that holds a worker wants next; `had`: it remembers an ended lease.
@@ -166,6 +171,7 @@ pub(crate) fn wish(stream: &mut Stream, role: Role, holds: bool, had: bool) -> W
         (Role::Guest, _) => Wish::Visit,
         (Role::Tender, _) => Wish::Tend,
         (Role::Sharer(team), _) => Wish::Share(team),
+        (Role::Scenario(scenario), _) => Wish::Scenario(scenario),
         (Role::Crowd, true) => *stream.weighted(&[(200, Wish::Renew), (700, Wish::Return), (stale, Wish::RenewStale)]),
         (Role::Crowd, false) => *stream.weighted(&[
             (500, Wish::Acquire),

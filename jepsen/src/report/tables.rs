@@ -11,8 +11,8 @@ use super::evidence::{Evidence, revision};
 use super::faults::{Fault, Outcome};
 use super::stored::{CallEnd, StoredRun, call_end};
 use super::words::{self, count, escaped, moment};
-use crate::history;
 use crate::verdict::Validity;
+use crate::{generator, history};
 
 /// Violations that are listed for a judge; all that are kept are in `results.json`.
 const LISTED: usize = 10;
@@ -201,6 +201,10 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
         lines.push((format!("successes of {f}"), ok.remove(f.as_str()).unwrap_or(0), *least));
     }
     lines.extend(ok.into_iter().map(|(f, had)| (format!("successes of {f}"), had, 0)));
+    for (criterion, had) in stored.results.iter().flat_map(|results| &results.criteria) {
+        let least = test.required_criteria.get(criterion).copied().unwrap_or(0);
+        lines.push((format!("criterion {}", generator::word(*criterion)), *had, least));
+    }
     let mut rows = String::new();
     for (what, had, least) in lines {
         let class = if had >= least { "yes" } else { "no" };

@@ -7,7 +7,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// What each judge holds to be true.
-const PROMISES: [(&str, &str); 24] = [
+const PROMISES: [(&str, &str); 26] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -25,6 +25,8 @@ const PROMISES: [(&str, &str); 24] = [
     ("witness", "Every answer is true at the revision that it names."),
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
     ("details", "Leases last as long as was said, and workers are as they were shown."),
+    ("acceptance", "Only clean and healthy workers return to their pool, and its rules and metrics hold."),
+    ("recovers", "Once faults stop, every healthy worker is back in service within a minute."),
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
