@@ -188,7 +188,11 @@ impl World {
         let longest = if pool == BRIEF { 30_000 } else { 9_000 };
         let wait = if self.rng.chance(600) { Millis(1_000 + self.rng.below(longest)) } else { Millis(0) };
         let team = self.team(client, pool);
-        let name = name.or_else(|| self.coveted(team));
+        // A selector that excludes the coveted worker would keep the job from preempting its holder.
+        let (selector, name) = match self.coveted(team) {
+            Some(coveted) if name.is_none() => (Selector::default(), Some(coveted)),
+            _ => (selector, name),
+        };
         let any = selector == Selector::default() && name.is_none();
         let number = &self.clients[client];
         let job = format!("job-{client}-{}-{}", number.life, number.seq + 1);

@@ -74,7 +74,7 @@ struct Run {
     faults: Faults,
     /// Commands that were accepted, by name.
     done: Counts,
-    trace: u64,
+    trace: Option<u64>,
     /// Grants made after the faults had ended.
     lively: u64,
     /// Grants to jobs whose key was fenced.
@@ -83,7 +83,11 @@ struct Run {
 
 /// Runs a seed to its end.
 fn run(seed: u64, broken: Option<Broken>) -> Run {
-    let mut world = World::new(seed, broken);
+    run_world(World::new(seed, broken))
+}
+
+/// Runs a world through all of its phases.
+fn run_world(mut world: World) -> Run {
     world.run(SAFETY_MS);
     while world.faults.leader_changes < CHANGES_MIN {
         world.depose();
@@ -252,7 +256,9 @@ fn every_promise_holds_in_a_shared_pool() {
 #[test]
 fn the_same_seed_is_the_same_history() {
     for seed in [1, 2, 3] {
-        let (first, second) = (run(seed, None), run(seed, None));
+        let first = run_world(World::new(seed, None).traced());
+        let second = run_world(World::new(seed, None).traced());
+        assert_ne!(first.trace, World::new(seed, None).traced().trace, "seed {seed}: nothing was traced");
         assert_eq!((first.trace, first.faults), (second.trace, second.faults), "seed {seed}");
         assert!(first.history == second.history, "seed {seed}: two histories");
     }

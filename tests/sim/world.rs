@@ -160,8 +160,8 @@ pub(crate) struct World {
     pub(crate) unanswered_until: u64,
     queue: BTreeMap<(u64, u64), Item>,
     sent: u64,
-    /// Everything that happened, hashed.
-    pub(crate) trace: u64,
+    /// A hash of everything that happened. It is expensive, so only a [traced](Self::traced) world keeps it.
+    pub(crate) trace: Option<u64>,
 }
 
 impl World {
@@ -181,7 +181,7 @@ impl World {
             unanswered_until: 0,
             queue: BTreeMap::new(),
             sent: 0,
-            trace: 0xcbf2_9ce4_8422_2325,
+            trace: None,
         };
         world.bootstrap();
         world.after(1, Timer::Tick);
@@ -296,10 +296,15 @@ impl World {
         self.now = until;
     }
 
+    /// Makes the world hash every event with FNV-1a, so that two runs can be compared.
+    pub(crate) fn traced(self) -> Self {
+        Self { trace: Some(0xcbf2_9ce4_8422_2325), ..self }
+    }
+
     fn note(&mut self, item: &Item) {
-        let text = format!("{} {item:?}", self.now);
-        for byte in text.bytes() {
-            self.trace = (self.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        let Some(trace) = &mut self.trace else { return };
+        for byte in format!("{} {item:?}", self.now).bytes() {
+            *trace = (*trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
