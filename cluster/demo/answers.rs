@@ -27,6 +27,7 @@ pub(crate) struct Return {
     pub(crate) job_id: String,
     pub(crate) cause: String,
     pub(crate) result: String,
+    pub(crate) reason: String,
     pub(crate) took: String,
     pub(crate) steps: Vec<ReturnStep>,
     pub(crate) receipt: Receipt,

@@ -1,19 +1,7 @@
-//! The demonstration: the whole way of a worker, with the leader lost in the middle of it.
+//! The demo, and the measurements that use the same local cluster.
 //!
-//! It starts `remuda dev` with three replicas and four workers and runs twelve jobs that leave dirt of every kind the
-//! first plan knows. One job leaves a process that ignores TERM, so that its worker is Cleaning for the whole grace;
-//! in that time the leader is killed with -9. What the cluster then says of itself is printed and judged, and at last
-//! the machine is looked at from outside: no process and no file of any job may be left.
-//!
-//! ```text
-//!   before ──> remuda dev ──> 12 jobs ──> job 7 Cleaning ──> kill -9 leader ──> all Available ──> stop ──> after
-//!     └───────────────────────────── the same processes, the same folders ───────────────────────────────────┘
-//! ```
-//!
-//! Everything it knows of the cluster comes from the command line's JSON, as a script would see it. Exit status 0 only
-//! if every line of the verdict holds.
-//!
-//! Never here: the registry's own types; a judgement that asks the agent whether it cleaned.
+//! Without arguments this runs the demo in `story`, and exits with 0 only if all of its checks pass. The subcommands
+//! measure returns, failover and idle cost, or rehearse the operation of a cluster.
 
 mod answers;
 mod cluster;
@@ -44,7 +32,8 @@ fn main() -> ExitCode {
     }
     let words: Vec<String> = std::env::args().skip(1).collect();
     let result = match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        [] => story::run(),
+        [] => story::run(false),
+        ["--verbose" | "-v"] => story::run(true),
         ["figures"] => figures::measure(figures::KILLS),
         ["figures", "--kills", kills] => kills.parse::<usize>().map_err(anyhow::Error::from).and_then(figures::measure),
         ["failover", options @ ..] => failover::measure(options),
@@ -56,7 +45,7 @@ fn main() -> ExitCode {
         ["logs"] => logs::measure(),
         other => {
             eprintln!(
-                "usage: remuda-demo [figures [--kills NUMBER]|failover [OPTIONS]|operate FOLDER|returns|cost|load|rest|logs], not {:?}",
+                "usage: remuda-demo [--verbose|figures [--kills NUMBER]|failover [OPTIONS]|operate FOLDER|returns|cost|load|rest|logs], not {:?}",
                 other.join(" ")
             );
             return ExitCode::from(2);

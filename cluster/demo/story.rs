@@ -1,232 +1,284 @@
-//! The story: what happens in the demonstration, in order, and how it is judged.
+//! The demo: a cluster cleans up after jobs, rejects an unhealthy worker, and survives the loss of its leader.
+//!
+//! This file performs and narrates the steps. `checks` verifies the results. Everything that the demo knows about the
+//! cluster comes from the command line's JSON output, as a script would see it.
 
-use std::path::PathBuf;
+mod checks;
+mod details;
+mod metrics;
+
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize as _;
 
-use crate::answers::{Event, PoolStats, Replica, Return, Worker, list, one, short};
-use crate::cluster::{Cluster, wait_for};
-use crate::jobs;
-use crate::outside::{HostSnapshot, left_by_leases};
-use crate::report::{self, Verdict, heading};
+use crate::answers::{Event, PoolStats, Return, Worker, list, one, short, word};
+use crate::cluster::{Cli, Cluster, wait_for};
+use crate::jobs::{self, Finished};
+use crate::outside::HostSnapshot;
+use crate::report::Verdict;
 
-/// Workers in the demonstration.
 const WORKERS: u32 = 4;
-/// Grace between TERM and KILL: long enough for the leader to be killed and another to be elected within it.
-const STOP_GRACE: &str = "4s";
-/// An election takes about a second; the machine may be busy.
-const ELECTED_WITHIN: Duration = Duration::from_secs(15);
-/// All jobs and all returns, on a busy machine.
-const DONE_WITHIN: Duration = Duration::from_secs(90);
-/// The few files of its jobs, on a busy machine.
-const DELETED_WITHIN: Duration = Duration::from_secs(15);
+/// The jobs over which the metrics are measured.
+const MEASURED_JOBS: RangeInclusive<u32> = 1..=100;
+/// The job during which a worker becomes unhealthy.
+const UNHEALTHY_JOB: u32 = 101;
+/// The jobs that run while that worker is in Maintenance.
+const JOBS_DURING_MAINTENANCE: RangeInclusive<u32> = 102..=109;
+/// The job during whose return the leader is killed.
+const STUBBORN_JOB: u32 = 110;
+/// How long to wait for a new leader on a busy machine.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for any other condition on a busy machine.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Where the demonstration keeps things.
-struct Places {
+/// The demo's directories, which are all below one temporary directory.
+struct Directories {
+    /// The data of the replicas and agents.
     data: PathBuf,
-    further: PathBuf,
+    /// One directory per worker that jobs may write to, and that cleaning must empty.
+    shared: PathBuf,
+    /// One file per worker, which the pool's probe checks.
+    services: PathBuf,
 }
 
-/// What was seen of the leader's death.
-struct Failover {
-    leader: String,
-    elected_after: Duration,
-    new_leader: String,
+/// The state of a running demo.
+struct Demo {
+    cluster: Cluster,
+    verdict: Verdict,
+    finished: Vec<Finished>,
 }
 
-/// Runs the demonstration; true if the verdict holds.
-pub(crate) fn run() -> Result<bool> {
+/// Runs the demo, and returns `true` if every check passed. With `verbose` it also prints each return and check.
+pub(crate) fn run(verbose: bool) -> Result<bool> {
     let temp = tempfile::Builder::new().prefix("remuda-demo-").tempdir()?;
-    let places = Places { data: temp.path().join("data"), further: temp.path().join("further") };
-    std::fs::create_dir_all(&places.data)?;
-    for worker in 1..=WORKERS {
-        std::fs::create_dir_all(places.further.join(format!("w-{worker}")))?;
-    }
-    let exact = std::env::var_os(crate::INSIDE).is_some();
-    let before = HostSnapshot::now(&[&places.further])?;
-    let mut verdict = Verdict::default();
+    let directories = Directories::create(temp.path())?;
+    let before = HostSnapshot::now(&[&directories.shared])?;
 
-    heading("Three replicas and four workers");
-    let cluster = Cluster::start(&places.data, WORKERS, &[])?;
-    println!("  ready after {:.1} s; clients: {}", cluster.ready_after.as_secs_f64(), cluster.cli.endpoints);
-    name_further_folder(&cluster, &places)?;
+    let mut demo = Demo::start(&directories)?;
+    let (stats, measured) = demo.run_measured_jobs()?;
+    demo.fail_health_check(&directories.services)?;
+    demo.kill_leader_during_return()?;
 
-    let killed = run_jobs(&cluster, &mut verdict)?;
-    let workers = wait_for("every worker to be Available", DONE_WITHIN, || {
-        let workers: Vec<Worker> = list(&cluster.cli.ask(&["worker", "list"])?, "workers")?;
-        let all = workers.len() == WORKERS as usize && workers.iter().all(|w| w.state == "STATE_AVAILABLE");
-        Ok(all.then_some(workers))
-    })?;
+    let Demo { cluster, mut verdict, finished } = demo;
+    let workers = wait_until_all_available(&cluster.cli)?;
     verdict.says(true, format!("all {WORKERS} workers are Available"));
-    judge_catching_up(&cluster, &killed, &mut verdict)?;
+    let later = job_returns(&cluster.cli, |ret| measured.iter().all(|known| known.name != ret.name))?;
+    let measured_count = measured.len();
+    let returns: Vec<Return> = measured.into_iter().chain(later).collect();
+    checks::jobs_and_returns(&finished, &returns, &mut verdict);
+    checks::pool_counters(&pool_stats(&cluster.cli)?, &mut verdict);
+    let events = events(&cluster.cli)?;
+    checks::event_order(&events, &mut verdict);
+    cluster.stop()?;
+    checks::nothing_is_left(&directories, &before, &mut verdict)?;
 
-    report::workers(&workers);
-    let returns = judge_returns(&cluster, &mut verdict)?;
-    judge_events(&cluster, &returns, &killed, &mut verdict)?;
-    let stats: PoolStats = one(&cluster.cli.ask(&["pool", "stats", "default"])?, "stats")?;
-    report::figures(&stats);
-    verdict.says(
-        stats.returns_succeeded == u64::from(jobs::COUNT) && stats.returns_failed == 0,
-        format!("{} of {} returns succeeded", stats.returns_succeeded, jobs::COUNT),
-    );
-
-    let stopped = cluster.stop()?;
-    println!("\n  the cluster stopped in {:.1} s", stopped.as_secs_f64());
-    judge_from_outside(&places, &before, exact, &mut verdict)?;
-    Ok(verdict.print())
-}
-
-/// Tells the pool that jobs may write to a further folder, which cleaning then empties.
-fn name_further_folder(cluster: &Cluster, places: &Places) -> Result<()> {
-    let pools = include_str!("pools.toml").replace("@FURTHER@", &places.further.display().to_string());
-    let file = places.data.with_extension("pools.toml");
-    std::fs::write(&file, pools.replace("@STOP_GRACE@", STOP_GRACE))?;
-    cluster.cli.run(&["pool", "apply", "-f", &file.display().to_string()])?;
-    println!("  pool default: jobs may also write to {}", places.further.display());
-    Ok(())
-}
-
-/// Runs all jobs, kills the leader while the stubborn job's worker is being cleaned, and waits for the jobs.
-fn run_jobs(cluster: &Cluster, verdict: &mut Verdict) -> Result<Failover> {
-    heading(&format!("{} jobs, each of which leaves dirt", jobs::COUNT));
-    let mut running = Vec::new();
-    for number in 1..=jobs::COUNT {
-        running.push((number, jobs::start(cluster, number, number % 4 == 0)?));
+    if verbose {
+        details::print(&workers, &returns, &events);
     }
-    let killed = kill_leader_in_return(cluster)?;
-    let mut wrong = Vec::new();
-    for (number, child) in running {
-        let out = child.wait_with_output()?;
-        let line = String::from_utf8_lossy(&out.stdout);
-        println!("  {}: exit {}; {}", jobs::id(number), out.status.code().unwrap_or(-1), line.trim());
-        if out.status.code() != Some(jobs::status(number)) {
-            wrong.push(format!("{} {}: {}", jobs::id(number), out.status, String::from_utf8_lossy(&out.stderr).trim()));
+    metrics::print(&stats, &returns[..measured_count], &mut verdict)?;
+    if verbose || !verdict.all_passed() {
+        return Ok(verdict.print());
+    }
+    println!("\nAll {} checks passed. The cluster has stopped, and no job left a process or a file.", verdict.len());
+    print_next_steps()?;
+    Ok(true)
+}
+
+impl Directories {
+    fn create(parent: &Path) -> Result<Self> {
+        let directories =
+            Self { data: parent.join("data"), shared: parent.join("shared"), services: parent.join("services") };
+        fs::create_dir(&directories.data)?;
+        fs::create_dir(&directories.services)?;
+        for worker in (1..=WORKERS).map(|number| format!("w-{number}")) {
+            fs::create_dir_all(directories.shared.join(&worker))?;
+            fs::write(directories.services.join(&worker), "")?;
         }
+        Ok(directories)
     }
-    verdict.says(wrong.is_empty(), format!("every job's exit status came through {}", wrong.join("; ")));
-    Ok(killed)
 }
 
-/// Waits until the stubborn job's return has been started by the agent, and kills the leader with -9.
-fn kill_leader_in_return(cluster: &Cluster) -> Result<Failover> {
-    let stubborn = jobs::id(jobs::STUBBORN);
-    let open = wait_for("the stubborn job's worker to be Cleaning", DONE_WITHIN, || {
-        let returns: Vec<Return> = list(&cluster.cli.ask(&["returns", "list"])?, "returns")?;
-        Ok(returns.into_iter().find(|r| r.job_id == stubborn))
-    })?;
-    if open.ended_revision != 0 {
-        bail!("the return of {stubborn} was over before the leader could be killed");
+impl Demo {
+    fn start(directories: &Directories) -> Result<Self> {
+        println!("1. Start a cluster");
+        let cluster = Cluster::start(&directories.data, WORKERS, &[])?;
+        let settings = include_str!("pools.toml")
+            .replace("@SHARED@", &directories.shared.display().to_string())
+            .replace("@SERVICES@", &directories.services.display().to_string());
+        let file = directories.data.with_extension("pools.toml");
+        fs::write(&file, settings)?;
+        cluster.cli.run(&["pool", "apply", "-f", &file.display().to_string()])?;
+        println!(
+            "   3 replicas and {WORKERS} workers are ready after {:.1} s. Replica {} is the Raft leader.",
+            cluster.ready_after.as_secs_f64(),
+            cluster.leader(ELECTION_TIMEOUT)?
+        );
+        Ok(Self { cluster, verdict: Verdict::default(), finished: Vec::new() })
     }
-    let leader = cluster.leader(ELECTED_WITHIN)?;
-    let child = cluster.replica(&leader)?;
-    let pid = i32::try_from(child.pid).ok().and_then(rustix::process::Pid::from_raw).context("a pid is positive")?;
-    rustix::process::kill_process(pid, rustix::process::Signal::KILL)?;
-    let began = Instant::now();
-    println!(
-        "  {stubborn}: {} is Cleaning; killed the leader, replica {leader} (pid {}), with -9",
-        short(&open.worker),
-        child.pid
-    );
-    let new_leader = wait_for("another leader", ELECTED_WITHIN, || {
-        let id = cluster.leader(ELECTED_WITHIN)?;
-        Ok((id != leader).then_some(id))
-    })?;
-    let elected_after = began.elapsed();
-    println!("  replica {new_leader} leads after {:.2} s", elected_after.as_secs_f64());
-    Ok(Failover { leader, elected_after, new_leader })
+
+    /// Runs the measured jobs, and returns the pool's statistics and the jobs' returns before any fault is injected.
+    fn run_measured_jobs(&mut self) -> Result<(PoolStats, Vec<Return>)> {
+        println!("\n2. Run {} jobs that each leave files and a background process behind", MEASURED_JOBS.count());
+        let cli = &self.cluster.cli;
+        let began = Instant::now();
+        self.finished.extend(jobs::run_all(cli, MEASURED_JOBS)?);
+        wait_until_all_available(cli)?;
+        let elapsed = began.elapsed();
+        let returns = job_returns(cli, |_| true)?;
+        let first = returns.first().context("no job has a return")?;
+        println!("   After each job:  {}", states_during(first, &events(cli)?));
+        let removed = |step: &str| -> u64 {
+            returns.iter().flat_map(|ret| &ret.receipt.steps).filter(|s| s.name == step).map(|s| s.removed).sum()
+        };
+        println!(
+            "   The jobs took {:.1} s. Cleaning stopped {} processes and deleted {} files and directories.",
+            elapsed.as_secs_f64(),
+            removed("stop") + removed("strays"),
+            removed("files") + removed("temp")
+        );
+        Ok((pool_stats(cli)?, returns))
+    }
+
+    /// Breaks the service that one worker's probe checks, runs more jobs, and repairs the service.
+    fn fail_health_check(&mut self, services: &Path) -> Result<()> {
+        println!("\n3. Make one worker unhealthy");
+        let cli = &self.cluster.cli;
+        let (job, worker) = jobs::start_paused(cli, UNHEALTHY_JOB)?;
+        fs::remove_file(services.join(&worker))?;
+        println!("   A service that {worker} needs goes down during a job, so its health check fails.");
+        self.finished.push(job.wait()?);
+        let failed = wait_for_return(cli, UNHEALTHY_JOB, |ret| ret.ended_revision != 0)?;
+        println!("   {worker}:  {} ({})", states_during(&failed, &events(cli)?), failed.reason);
+
+        self.finished.extend(jobs::run_all(cli, JOBS_DURING_MAINTENANCE)?);
+        let later = job_returns(cli, |ret| ret.began_revision > failed.ended_revision)?;
+        let misplaced = later.iter().filter(|ret| ret.worker == failed.worker).count();
+        println!("   {} more jobs run, {misplaced} of them on {worker}. Then the service comes back.", later.len());
+        self.verdict.says(
+            misplaced == 0 && later.len() == JOBS_DURING_MAINTENANCE.count(),
+            format!("no job ran on {worker} while it was unhealthy"),
+        );
+
+        fs::write(services.join(&worker), "")?;
+        wait_until_all_available(cli)?;
+        let events = events(cli)?;
+        let changes: Vec<&Event> = state_changes(&failed.worker, &events).collect();
+        let last_retry = changes.iter().rposition(|event| event.from == "STATE_MAINTENANCE");
+        let recovery = &changes[last_retry.context("the worker never left Maintenance")?..];
+        println!("   {worker}:  {} (no operator needed)", format_states(recovery));
+        Ok(())
+    }
+
+    /// Kills the leader with SIGKILL while a worker is Cleaning, and waits for its successor to complete the return.
+    fn kill_leader_during_return(&mut self) -> Result<()> {
+        println!("\n4. Kill the leader in the middle of a return");
+        let cli = &self.cluster.cli;
+        let leader = self.cluster.leader(ELECTION_TIMEOUT)?;
+        let pid = i32::try_from(self.cluster.replica(&leader)?.pid).ok().and_then(Pid::from_raw);
+        let job = jobs::start_stubborn(cli, STUBBORN_JOB)?;
+        let open = wait_for_return(cli, STUBBORN_JOB, |_| true)?;
+        ensure!(open.ended_revision == 0, "the return of {} ended before the leader could be killed", open.job_id);
+        kill_process(pid.context("the leader has no valid pid")?, Signal::KILL)?;
+        let killed_at = Instant::now();
+        let worker = short(&open.worker);
+        println!("   {worker} is Cleaning, because a process ignores SIGTERM. Replica {leader} gets kill -9.");
+
+        let successor = wait_for("another leader", ELECTION_TIMEOUT, || {
+            Ok(Some(self.cluster.leader(ELECTION_TIMEOUT)?).filter(|id| *id != leader))
+        })?;
+        let elapsed = killed_at.elapsed().as_secs_f64();
+        self.verdict.says(successor != leader, format!("another replica led {elapsed:.2} s after the kill"));
+        self.finished.push(job.wait()?);
+        let ended = wait_for_return(cli, STUBBORN_JOB, |ret| ret.ended_revision != 0)?;
+        wait_until_all_available(cli)?;
+        let events = events(cli)?;
+        println!("   Replica {successor} leads {elapsed:.2} s later, and completes the return.");
+        println!("   {worker}:  {}", states_during(&ended, &events));
+        checks::return_spans_two_terms(&ended, &events, &mut self.verdict)?;
+
+        let revision = checks::replicas_agree(cli, &leader, &mut self.verdict)?;
+        println!("   Replica {leader} restarts and catches up. All three have the same state at revision {revision}.");
+        Ok(())
+    }
 }
 
-/// The killed replica was started again and has the others' state.
-fn judge_catching_up(cluster: &Cluster, killed: &Failover, verdict: &mut Verdict) -> Result<()> {
-    let same = wait_for("the restarted replica to catch up", DONE_WITHIN, || {
-        let replicas: Vec<Replica> = list(&cluster.cli.ask(&["cluster", "status"])?, "replicas")?;
-        let back = replicas.iter().any(|r| r.id.to_string() == killed.leader && r.role == "FOLLOWER");
-        let agree = replicas.windows(2).all(|r| r[0].applied == r[1].applied && r[0].digest == r[1].digest);
-        Ok((back && agree && replicas.len() == 3).then(|| (replicas[0].applied, replicas[0].digest.clone())))
-    })?;
-    verdict.says(
-        !same.1.is_empty(),
-        format!("replica {} came back; all three are at revision {} with digest {}", killed.leader, same.0, same.1),
-    );
-    verdict.says(
-        killed.new_leader != killed.leader,
-        format!("another replica led {:.2} s after the kill", killed.elected_after.as_secs_f64()),
-    );
-    Ok(())
+fn wait_until_all_available(cli: &Cli) -> Result<Vec<Worker>> {
+    wait_for("every worker to be Available", STEP_TIMEOUT, || {
+        let workers: Vec<Worker> = list(&cli.ask(&["worker", "list"])?, "workers")?;
+        let all = workers.len() == WORKERS as usize && workers.iter().all(|worker| worker.state == "STATE_AVAILABLE");
+        Ok(all.then_some(workers))
+    })
 }
 
-/// Every job has one return, and each was accepted with every step observed.
-fn judge_returns(cluster: &Cluster, verdict: &mut Verdict) -> Result<Vec<Return>> {
-    let listed: Vec<Return> = list(&cluster.cli.ask(&["returns", "list"])?, "returns")?;
+/// Waits until the job with this number has a return that satisfies `condition`.
+fn wait_for_return(cli: &Cli, number: u32, condition: impl Fn(&Return) -> bool) -> Result<Return> {
+    let id = jobs::id(number);
+    wait_for(&format!("the return of {id}"), STEP_TIMEOUT, || {
+        Ok(job_returns(cli, |ret| ret.job_id == id)?.into_iter().find(&condition))
+    })
+}
+
+/// Fetches the returns that follow a job and match `filter`, with their receipts, oldest first.
+fn job_returns(cli: &Cli, filter: impl Fn(&Return) -> bool) -> Result<Vec<Return>> {
+    let listed: Vec<Return> = list(&cli.ask(&["returns", "list"])?, "returns")?;
     let mut returns = Vec::new();
-    // A worker that joins is cleaned too, and that has a row of its own; only those that follow a job are meant here.
-    for r in listed.iter().filter(|r| !r.job_id.is_empty()) {
-        returns.push(one::<Return>(&cluster.cli.ask(&["returns", "get", &r.name])?, "ret")?);
+    for ret in listed.iter().filter(|ret| !ret.job_id.is_empty() && filter(ret)) {
+        returns.push(one::<Return>(&cli.ask(&["returns", "get", &ret.name])?, "ret")?);
     }
-    returns.sort_by_key(|r| r.began_revision);
-    report::returns(&returns);
-    let mut jobs_seen: Vec<&str> = returns.iter().map(|r| r.job_id.as_str()).collect();
-    jobs_seen.sort_unstable();
-    let wanted: Vec<String> = (1..=jobs::COUNT).map(jobs::id).collect();
-    verdict.says(jobs_seen == wanted, "every job has exactly one return");
-    let clean = returns.iter().all(|r| {
-        let observed = r.receipt.steps.iter().all(|s| s.observed && s.outcome == "OUTCOME_DONE");
-        r.result == "RESULT_ACCEPTED" && !r.receipt.steps.is_empty() && observed
-    });
-    verdict.says(clean, "every return was accepted, with each step's post-condition observed");
+    returns.sort_by_key(|ret| ret.began_revision);
     Ok(returns)
 }
 
-/// The stubborn job's return began in one term and was reported clean in a later one; no event stands twice.
-fn judge_events(cluster: &Cluster, returns: &[Return], killed: &Failover, verdict: &mut Verdict) -> Result<()> {
-    let messages = cluster.cli.ask_lines(&["events", "--since", "1"])?;
-    let mut events: Vec<Event> = Vec::new();
-    for message in &messages {
-        events.push(serde_json::from_value(message.clone()).with_context(|| format!("unexpected event {message}"))?);
-    }
-    let places: Vec<(u64, u32)> = events.iter().map(|e| (e.revision, e.ordinal)).collect();
-    verdict.says(places.windows(2).all(|p| p[0] < p[1]), format!("{} events, each once and in order", events.len()));
-
-    let stubborn =
-        returns.iter().find(|r| r.job_id == jobs::id(jobs::STUBBORN)).context("the stubborn job's return")?;
-    let span = stubborn.began_revision..=stubborn.ended_revision;
-    let of_return: Vec<&Event> =
-        events.iter().filter(|e| e.worker == stubborn.worker && span.contains(&e.revision)).collect();
-    report::events(&stubborn.job_id, &of_return);
-    let (began, ended) = (of_return.first().context("a first event")?, of_return.last().context("a last event")?);
-    verdict.says(
-        began.to == "STATE_CLEANING" && ended.term > began.term,
-        format!(
-            "its return began in term {} under replica {} and was reported clean in term {}",
-            began.term, killed.leader, ended.term
-        ),
-    );
-    Ok(())
+fn pool_stats(cli: &Cli) -> Result<PoolStats> {
+    one(&cli.ask(&["pool", "stats", "default"])?, "stats")
 }
 
-/// No process and no file of any job is left.
-fn judge_from_outside(places: &Places, before: &HostSnapshot, exact: bool, verdict: &mut Verdict) -> Result<()> {
-    let after = HostSnapshot::now(&[&places.further])?;
-    let processes = after.new_processes(before, exact, &places.data);
-    let scope =
-        if exact { "the whole process table" } else { "the process table, by descent, mark and working folder" };
-    verdict.says(
-        processes.is_empty(),
-        format!("no process is left ({scope}, {} before) {}", before.process_count(), processes.join("; ")),
-    );
-    // What a busy machine does not delete at once is deleted after the return. What stays is named below.
-    let _ =
-        wait_for("files to be deleted", DELETED_WITHIN, || Ok(left_by_leases(&places.data).1.is_empty().then_some(())));
-    let (looked, left) = left_by_leases(&places.data);
-    let files: Vec<String> = after
-        .new_files(before)
-        .into_iter()
-        .chain(left.iter().map(PathBuf::as_path))
-        .map(|p| p.display().to_string())
+fn events(cli: &Cli) -> Result<Vec<Event>> {
+    let messages = cli.ask_lines(&["events", "--since", "1"])?;
+    messages
+        .iter()
+        .map(|event| Event::deserialize(event).with_context(|| format!("unexpected event {event}")))
+        .collect()
+}
+
+fn state_changes<'a>(worker: &'a str, events: &'a [Event]) -> impl Iterator<Item = &'a Event> {
+    events.iter().filter(move |event| event.worker == worker && !event.to.is_empty() && event.from != event.to)
+}
+
+/// Formats the states that the worker passed through during a return, up to its next job.
+fn states_during(ret: &Return, events: &[Event]) -> String {
+    let changes: Vec<&Event> = state_changes(&ret.worker, events)
+        .filter(|event| (ret.began_revision..=ret.ended_revision).contains(&event.revision))
+        .take_while(|event| event.to != "STATE_BUSY")
         .collect();
-    // Each worker has one for leases, one for temporary files and one for what is being removed.
-    verdict.says(looked >= 3 * WORKERS as usize, format!("{looked} folders of the workers were looked through"));
-    verdict.says(files.is_empty(), format!("no file of a job is left {}", files.join("; ")));
+    format_states(&changes)
+}
+
+/// Formats consecutive state changes as `Busy -> Cleaning -> Ready`.
+fn format_states(changes: &[&Event]) -> String {
+    let states = changes.first().map(|event| &event.from).into_iter().chain(changes.iter().map(|event| &event.to));
+    let names =
+        states.map(|state| word(state).split_at(1)).map(|(first, rest)| first.to_owned() + &rest.to_lowercase());
+    names.collect::<Vec<_>>().join(" -> ")
+}
+
+fn print_next_steps() -> Result<()> {
+    let executable = crate::cluster::beside_me("remuda")?;
+    let remuda = executable.strip_prefix(std::env::current_dir()?).unwrap_or(&executable).display();
+    let steps = [
+        (format!("{remuda} dev"), "start a cluster of your own"),
+        (format!("{remuda} run -- uname -a"), "run a job on it, from a second terminal"),
+        ("make demo VERBOSE=1".to_owned(), "repeat this demo with every return, event and check"),
+    ];
+    let width = steps.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
+    println!("\nNext:");
+    for (command, purpose) in steps {
+        println!("   {command:<width$}   # {purpose}");
+    }
     Ok(())
 }
