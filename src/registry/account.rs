@@ -1,9 +1,11 @@
-//! Accounts: who may call, in which role and for which pools. The token itself is never here, only its SHA-256.
+//! Accounts, which define who may call the cluster, in which role and for which pools. Only the SHA-256 hash of an
+//! access token is stored.
 //!
-//! Invariants
-//! * The account of an agent is called `agents/{id}`, and no other account has such a name.
+//! The server decides which calls each role may make. The registry does not authorize commands.
 //!
-//! Never here: which calls a role may make; the server has that table. `apply` never asks who may do what.
+//! # Invariants
+//!
+//! * An agent's account is named `agents/{id}`, and no other account has such a name.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,77 +15,77 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AccountId, AgentId, PoolId, SecretHash};
 use crate::time::{LogTime, Moment};
 
-/// What an account is for. Each of the first four may do what those before it may.
+/// The role of an account. Each of the first four roles includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
-    /// Reads.
+    /// May read the cluster's state.
     Viewer,
-    /// Holds workers.
+    /// May acquire and hold workers.
     Client,
-    /// Takes workers out of use and back.
+    /// May take workers out of service and put them back.
     Operator,
-    /// Makes pools, members and accounts.
+    /// May manage pools, cluster members and accounts.
     Admin,
-    /// Serves the workers of one agent.
+    /// May serve the workers of one agent.
     Agent,
-    /// Makes the accounts of agents, and nothing else.
+    /// May only create accounts for joining agents.
     Join,
 }
 
-/// One account.
+/// An account that can authenticate to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// SHA-256 of its token.
+    /// The SHA-256 hash of the account's access token.
     pub secret: SecretHash,
-    /// What it is for.
+    /// The role that determines the account's permissions.
     pub role: Role,
-    /// For which pools.
+    /// The pools that the account may access.
     pub pools: Scope,
-    /// From then on its token is refused.
+    /// The time from which the account's token is refused, if it expires.
     pub expires_at: Option<LogTime>,
-    /// How many agents may still join by it; `None`: any number.
+    /// The number of agents that may still join with this account, or `None` if unlimited.
     pub uses: Option<u32>,
-    /// Who made it.
+    /// The name of the caller that created the account.
     pub actor: Arc<str>,
-    /// When.
+    /// The moment at which the account was created.
     pub made: Moment,
 }
 
 impl Account {
-    /// What is left of an agent's account that was removed, so that the agent does not come back by itself. No token has such a
-    /// hash.
+    /// Creates the tombstone of a removed agent account, which stops the agent from rejoining on its own. No token
+    /// matches the tombstone's hash.
     pub fn removed(made: Moment, expires_at: Option<LogTime>) -> Self {
         let (secret, pools, actor) = (SecretHash::default(), Scope::default(), Arc::default());
         Self { secret, role: Role::Agent, pools, expires_at, uses: None, actor, made }
     }
 
-    /// Whether it was removed.
+    /// Returns `true` if this is the tombstone of a removed account.
     pub fn is_removed(&self) -> bool {
         self.secret == SecretHash::default()
     }
 
-    /// Whether its time is over.
+    /// Returns `true` if the account has expired at `now`.
     pub fn has_expired(&self, now: LogTime) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 }
 
-/// Some pools, by name or by what their names begin with: `ci`, `gpu-*`, `*`.
+/// A set of pools, given as names or name prefixes, such as `ci`, `gpu-*` or `*`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Scope(pub Vec<Arc<str>>);
 
 impl Scope {
-    /// Every pool, also those that do not exist yet.
+    /// Returns the scope that covers every pool, including those created later.
     pub fn all() -> Self {
         Self(vec![Arc::from("*")])
     }
 
-    /// Whether it is every pool.
+    /// Returns `true` if the scope covers every pool.
     pub fn is_all(&self) -> bool {
         self.0.iter().any(|pattern| &**pattern == "*")
     }
 
-    /// Whether this pool is among them.
+    /// Returns `true` if the scope includes `pool`.
     pub fn covers(&self, pool: &PoolId) -> bool {
         let fits = |pattern: &Arc<str>| match pattern.strip_suffix('*') {
             Some(start) => pool.as_str().starts_with(start),
@@ -93,16 +95,16 @@ impl Scope {
     }
 }
 
-/// What the names of agents' accounts begin with.
+/// The name prefix of agent accounts.
 const AGENTS: &str = "agents/";
 
 impl AccountId {
-    /// The account of an agent.
+    /// Returns the ID of the account that belongs to `agent`.
     pub fn of_agent(agent: &AgentId) -> Self {
         Self(format!("{AGENTS}{agent}").into())
     }
 
-    /// The agent whose account it is, if it is one's.
+    /// Returns the agent that owns this account, or `None` if it is not an agent account.
     pub fn agent(&self) -> Option<AgentId> {
         self.as_str().strip_prefix(AGENTS).map(AgentId::from)
     }

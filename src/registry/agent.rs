@@ -1,7 +1,8 @@
-//! An agent's row: who serves workers, and its live session.
+//! The stored record of an agent, including its current session.
 //!
-//! Invariants
-//! * `incarnation` only grows; a session belongs to the incarnation that opened it.
+//! # Invariants
+//!
+//! * `incarnation` only grows, and a session belongs to the incarnation that opened it.
 
 use std::sync::Arc;
 
@@ -10,31 +11,32 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AgentId, SecretHash, SessionId};
 use crate::time::Moment;
 
-/// One agent.
+/// An agent, the daemon that serves the workers on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agent {
-    /// Its lasting id.
+    /// The agent's ID, which persists across restarts.
     pub id: AgentId,
-    /// SHA-256 of its key, from its first session on; zero where its account was removed, until it joins anew.
+    /// The SHA-256 hash of the agent's key, set by its first session. It is zero from the removal of the agent's
+    /// account until the agent joins again.
     pub key: SecretHash,
-    /// The last incarnation that was accepted.
+    /// The most recent incarnation number accepted from the agent.
     pub incarnation: u64,
-    /// Hash of the open that was accepted: the same open again has the same answer.
+    /// The hash of the last accepted request to open a session, so that a retry gets the same response.
     pub opening: [u8; 16],
-    /// The machine.
+    /// The ID of the machine that the agent runs on.
     pub machine: Arc<str>,
-    /// Its boot.
+    /// The boot ID of the agent's machine.
     pub boot: Arc<str>,
-    /// Where it serves executions.
+    /// The address at which the agent serves executions.
     pub endpoint: Arc<str>,
-    /// What its host can do.
+    /// The capabilities that the agent's host supports.
     pub capabilities: Vec<Arc<str>>,
-    /// What its host cannot do.
+    /// The capabilities that the agent's host lacks.
     pub missing_capabilities: Vec<Arc<str>>,
-    /// Its version, for people.
+    /// The agent's version, for display only.
     pub version: Arc<str>,
-    /// The live session, if any.
+    /// The agent's live session, if any.
     pub session: Option<SessionId>,
-    /// When the newest session was opened.
+    /// The moment at which the latest session was opened.
     pub opened: Moment,
 }

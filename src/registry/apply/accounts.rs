@@ -1,13 +1,13 @@
-//! Accounts: operators make and remove them, and agents join by one.
+//! Applies the commands that create and remove accounts, including the accounts of joining agents.
 //!
-//! Expired accounts stay, so that whoever presents their token is told why it is refused. They go when there is no room.
+//! Expired accounts are kept so that a caller can be told why its token is refused. They are deleted when the table is
+//! full. The server authorizes these commands before it proposes them.
 //!
-//! Invariants
-//! * An agent's account belongs to the key by which the agent is known: nobody joins as an agent that exists.
-//! * An agent that was removed stays out: its host may still have the token by which it joined. It is admitted again by a join
-//!   account that was made since.
+//! # Invariants
 //!
-//! Never here: whether the caller may; the server decides that.
+//! * An agent's account is tied to the agent's known key, so nobody can join under the ID of an existing agent.
+//! * A removed agent cannot rejoin with the join token that its host may still have. It needs a join account created
+//!   after the removal.
 
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ impl Entry<'_> {
     pub(super) fn remove_account(&mut self, id: &AccountId) -> Result<Outcome, Refusal> {
         self.judge_level(limits::ACCOUNTS_LEVEL)?;
         let (known, agent) = (self.state.accounts.get(id).is_some_and(|known| !known.is_removed()), id.agent());
-        // The key of an agent is believed without an account too, where the agent was there before accounts were.
+        // An agent that joined before accounts existed has no account, but its key is still trusted.
         let believed =
             |agent: &AgentId| self.state.agents.get(agent).is_some_and(|row| row.key != SecretHash::default());
         if !known && !agent.as_ref().is_some_and(believed) {
@@ -73,7 +73,8 @@ impl Entry<'_> {
         Ok(Outcome::AccountRemoved { account: id.clone() })
     }
 
-    /// Forgets the key of an agent, and remembers that it was removed. Without room for that the removal still counts.
+    /// Clears an agent's key and stores a tombstone for its account. If the table is full, the removal succeeds without
+    /// a tombstone.
     fn keep_out(&mut self, id: &AccountId, agent: &AgentId) {
         let mut expires_at = Some(self.now() + limits::AGENT_ACCOUNT_KEPT);
         if let Some(row) = self.state.agents.edit(agent) {
@@ -85,7 +86,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Refuses a key that is not the one of an agent that is known; one without a key may have a new one.
+    /// Refuses a key that differs from the agent's known key. An agent without a key may register a new one.
     fn judge_agent_key(&self, new: &NewAccount) -> Result<(), Refusal> {
         let Some(agent) = new.account.agent() else { return Ok(()) };
         let known = self.state.agents.get(&agent).map(|row| row.key);
@@ -93,7 +94,7 @@ impl Entry<'_> {
         if strange { Err(Refusal::AgentKeyMismatch { agent }) } else { Ok(()) }
     }
 
-    /// Refuses an agent whose join account is gone or used up, or older than the agent's removal.
+    /// Refuses an agent whose join account is missing, used up, or was created before the agent was removed.
     fn judge_join(&self, new: &NewAccount) -> Result<(), Refusal> {
         let Some(join) = &new.join else { return Ok(()) };
         let removed = self.state.accounts.get(&new.account).filter(|account| account.is_removed());
@@ -107,7 +108,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Removes expired accounts where there are too many. Nothing may be refused after it.
+    /// Deletes expired accounts if the table is full. This changes the state, so the caller must not refuse the command
+    /// afterward.
     fn make_room_for_account(&mut self, role: Role) -> Result<(), Refusal> {
         let limit = limits::ACCOUNTS_MAX + if role == Role::Agent { 0 } else { limits::ACCOUNTS_RESERVED };
         if self.state.accounts.len() < limit {
@@ -126,7 +128,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses an account whose fields break their bounds.
+/// Validates the fields of a new account.
 fn judge(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     team.into_iter().for_each(|team| violations.name("team", team, limits::NAME_BYTES_MAX));

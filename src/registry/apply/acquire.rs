@@ -1,12 +1,14 @@
-//! Acquire, wait, cancel.
+//! Applies the commands that acquire workers, and that cancel or expire waiting acquires.
 //!
-//! An acquire gets a free worker at once, else it waits. A worker that looks idle is not free for it if it is Ready and not
-//! Available (under a cordon), if its labels or its name do not fit, if a limit holds the job back, or if earlier acquires have not
-//! had their turn: one that wants several workers gets them all at once, and until then those that fit are kept for it.
+//! An acquire gets a free worker immediately or joins a queue. A worker that looks idle may still be unavailable: it
+//! may be cordoned (Ready rather than Available), its labels or name may not match, a limit may hold the job back, or
+//! an earlier acquire may be ahead. An acquire for several workers gets them all at once, and matching workers are
+//! reserved for it until then.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * An acquire queues behind the grants that are pending in its pool.
-//! * A waiter ends exactly once, and its request's outcome says how.
+//! * A waiter ends exactly once, and the outcome of its request records how.
 
 use std::sync::Arc;
 
@@ -29,7 +31,7 @@ use super::entry::Entry;
 use super::grants::Holder;
 use super::leases::LeaseEnding;
 
-/// How a waiter ends without a grant.
+/// The reason why a waiter ends without a grant.
 pub(super) enum WaiterEnding {
     Cancelled,
     Dropped,
@@ -39,7 +41,8 @@ pub(super) enum WaiterEnding {
 }
 
 impl Entry<'_> {
-    /// One worker, or with `several` so many at once or none.
+    /// Acquires one worker or, if `several` is set, that many workers atomically. Queues the request if it cannot be
+    /// granted yet.
     pub(super) fn acquire(
         &mut self,
         acquire: &AcquireWorker,
@@ -57,7 +60,7 @@ impl Entry<'_> {
         let asker = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
         let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, asker, &spec) };
         if let Some(workers) = free {
-            // The answer to a request with many leases is kept for a time, not until they are renewed.
+            // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {
                 let epoch = self.grant(worker, holder(acquire, &spec, mark));
@@ -74,12 +77,12 @@ impl Entry<'_> {
         Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
     }
 
-    /// The place of an acquire that comes now: behind all that have the same rank.
+    /// Returns the queue position of an acquire that arrives now, which is behind all waiters of the same rank.
     fn place(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
     }
 
-    /// Refuses what may not wait.
+    /// Refuses an acquire that does not want to wait, or that would exceed the pool's queue limits.
     fn judge_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
         let pool = acquire.pool.clone();
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
@@ -121,7 +124,7 @@ impl Entry<'_> {
         Outcome::Queued { waiter, expires_at }
     }
 
-    /// Ends a waiter without a grant.
+    /// Ends a waiter without granting it a worker.
     pub(super) fn end_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
         let waiter = self.state.remove_waiter(id);
         let (end, record) = match ending {
@@ -138,7 +141,7 @@ impl Entry<'_> {
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
-    /// The same, and others get what was kept for it.
+    /// Ends a waiter like `end_waiter`, and offers the workers reserved for it to other waiters.
     fn release_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
         let kept = self.state.waiters.get(&id).filter(|_| self.state.count_of(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());
@@ -202,7 +205,7 @@ impl Entry<'_> {
         Ok(Outcome::AcquireCancelled { was })
     }
 
-    /// Ends the leases of an acquire of several workers that were never renewed.
+    /// Cancels a granted multi-worker acquire by ending those of its leases that were never renewed.
     fn cancel_all(&mut self, request: &RequestId, leases: Vec<(WorkerId, Token)>) -> PriorState {
         let (mut held, mut unclaimed) = (None, None);
         for (worker, epoch) in leases {
@@ -223,7 +226,7 @@ impl Entry<'_> {
     }
 }
 
-/// Who asks, with a worker that is to be granted at once.
+/// Builds the lease holder for an acquire, assuming that it is granted immediately.
 fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) -> Holder {
     Holder {
         job: acquire.job.clone(),
@@ -236,7 +239,7 @@ fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) 
     }
 }
 
-/// Refuses a number of workers that makes no sense.
+/// Validates the worker count of a multi-worker acquire.
 fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     if !(2..=limits::COUNT_MAX).contains(&count) {
@@ -248,14 +251,14 @@ fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     violations.refuse()
 }
 
-/// Refuses an acquire whose fields break their bounds.
+/// Validates the fields of an acquire.
 fn judge(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);
     let name = acquire.name.as_ref().map_or(0, |name| name.len());
     violations.at_most("name", name, limits::NAME_BYTES_MAX);
     violations.at_most("holder", acquire.holder.len(), limits::ID_BYTES_MAX);
-    // A replica adds the team to as many as a caller may give.
+    // Allow one extra label, because the replica adds the team label to those that the caller sets.
     let labels = limits::LABELS_MAX + usize::from(level >= limits::CACHES_LEVEL);
     violations.at_most("job_labels", acquire.job_labels.len(), labels);
     violations.at_most("selector", acquire.selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);

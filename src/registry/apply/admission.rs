@@ -1,8 +1,9 @@
-//! Admission: Ready → Available, and what takes a worker out of the offer again.
+//! Moves workers from Ready to Available, and withdraws them again for cordons and idle checks.
 //!
-//! Invariants
-//! * A cordoned worker is never offered; a stale receipt is never admitted.
-//! * A worker that is offered serves the first waiter that it fits, in the same entry.
+//! # Invariants
+//!
+//! * A cordoned worker is never offered, and a worker with a stale receipt is never admitted.
+//! * A newly offered worker is granted to the first matching waiter in the same log entry.
 
 use crate::id::{Token, WorkerId};
 use crate::outcome::Outcome;
@@ -32,7 +33,8 @@ impl Entry<'_> {
         Ok(self.moved(id))
     }
 
-    /// Admits a Ready worker whose receipt is fresh, unless a cordon rests it, and lends it to a waiter that it fits.
+    /// Makes a Ready worker Available unless it is cordoned, and grants it to a matching waiter. The worker's receipt
+    /// must be fresh.
     pub(super) fn offer_if_open(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
@@ -68,7 +70,7 @@ impl Entry<'_> {
         Ok(self.moved(id))
     }
 
-    /// Takes an Available worker out of the offer; its receipt keeps its age.
+    /// Moves an Available worker back to Ready, keeping the time of its last cleaning.
     pub(super) fn withhold(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if let WorkerState::Available { cleaned_at, .. } = worker.state {
@@ -77,8 +79,8 @@ impl Entry<'_> {
     }
 }
 
-/// When an idle check is due: up to a quarter later than the setting says, by a hash of the id, so that a pool that was
-/// filled at once is not checked at once.
+/// Returns the time of a worker's next idle check. A hash of the worker's name adds up to 25% of jitter, so that
+/// workers that joined together are not all checked at once.
 fn spread(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
     let hash = blake3::hash(id.name.as_bytes());
     let (first, _) = hash.as_bytes().split_first_chunk::<8>().expect("a hash has 32 bytes");

@@ -1,14 +1,15 @@
-//! Where a worker goes when its cleaning has ended.
+//! Decides a worker's next state when its cleaning has ended.
 //!
-//! ```text
-//!   clean ──> where an operator wants it, else
-//!             declared broken: Maintenance ── not to be reused, or spent: Retired ── quarantined: Maintenance ── Ready
-//!   not   ──> where an operator wants it, else Maintenance, from which the failure policy retries it
-//! ```
+//! | Cleaning | Next state, in order of precedence |
+//! |---|---|
+//! | passed | the state that an operator requested; Maintenance if declared broken; Retired if not reusable or past its reuse limits; Maintenance if quarantined; Ready |
+//! | failed | the state that an operator requested; Maintenance, from which the failure policy retries the worker |
 //!
-//! Invariants
-//! * What was declared of a worker stays until an operator resumes it; it only ever keeps a worker from use. A worker that was
-//!   declared broken is stopped and not cleaned; no hold, drain, loss or new registration removes the mark.
+//! # Invariants
+//!
+//! * A declaration about a worker lasts until an operator resumes the worker, and can only keep it out of service.
+//! * A worker that was declared broken is stopped but not cleaned. No hold, drain, loss or new registration clears the
+//!   declaration.
 
 use crate::event::{Note, ReturnResult};
 use crate::failure_policy::NoRetryReason;
@@ -23,7 +24,7 @@ use super::cleaning::{Exit, RunResult};
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// The receipt was accepted.
+    /// Ends the cleaning of a worker whose receipt was accepted.
     pub(super) fn cleaned(&mut self, id: &WorkerId, mut closing: RunResult<'_>) {
         self.record_passed_check(id);
         let (now, spec) = (self.now(), self.spec(id).clone());
@@ -47,7 +48,7 @@ impl Entry<'_> {
         self.leave_cleaning(id, closing, exit);
     }
 
-    /// Where a clean worker goes that no operator wants elsewhere.
+    /// Returns the next state of a clean worker for which no operator action is pending.
     fn state_after_cleaning(&self, id: &WorkerId, closing: &mut RunResult<'_>) -> Exit {
         let exit = |step, to, result| Exit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -71,7 +72,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Attempts are spent, or the worker is unhealthy, broken or held.
+    /// Ends the cleaning of a worker that has used all its attempts, or that is unhealthy, broken or held.
     pub(super) fn cleaning_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, closing: RunResult<'_>) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = match worker.stop_only() {
@@ -119,7 +120,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Retired: its row is kept for `retention.retired`, or while its agent is away for `retention.lost`, where that is longer.
+    /// Builds the Retired state for a worker. Its row is kept for `retention.retired`, or for `retention.lost` if that
+    /// is longer and its agent is disconnected.
     pub(super) fn retired(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
         let retention = &self.spec(id).retention;
         let served = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
@@ -128,8 +130,8 @@ impl Entry<'_> {
         WorkerState::Retired { reason, remove_at: self.now() + kept, acknowledged: false }
     }
 
-    /// Maintenance for this reason, with the retry that it deserves. What was declared broken is in Maintenance for
-    /// that, whatever else is said of it.
+    /// Builds the Maintenance state for `reason`, including its retry time, and returns it with the effective reason. A
+    /// worker that was declared broken always gets the reason `DeclaredBroken`.
     pub(super) fn maintenance_for(
         &self,
         id: &WorkerId,

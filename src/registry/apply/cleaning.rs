@@ -1,14 +1,15 @@
-//! Cleaning: the one door. A return begins, its runs are assigned, progress, end, and it comes to its end.
+//! Begins and ends returns and their cleaning runs. Cleaning is the only path by which a worker becomes available.
 //!
 //! ```text
-//!   begin_cleaning ──> run ──clean──> Ready | where an operator wants it | Retired(Spent)
-//!                       │ └─unclean, late──> new run, attempt + 1 ──attempts spent──┐
+//!   begin_cleaning ──> run ──clean──> Ready | state requested by an operator | Retired(Spent)
+//!                       │ └─unclean, late──> new run, attempt + 1 ──no attempts left─┐
 //!                       └─unhealthy─────────────────────────────────────────────> Maintenance
 //! ```
 //!
-//! Invariants
-//! * A run is closed exactly once, with a verdict; a return is ended exactly once, with a result.
-//! * Entering Cleaning without a session goes on to Lost in the same entry.
+//! # Invariants
+//!
+//! * A run is closed exactly once, with a verdict. A return is ended exactly once, with a result.
+//! * A worker that enters Cleaning without a session becomes Lost in the same log entry.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::worker::{AuditInfo, Cause, Cleaning, MaintenanceReason, RunStage, Ste
 
 use super::entry::{Entry, StepDetail};
 
-/// What a return begins with.
+/// The lease and operator details that are recorded when a return begins.
 #[derive(Default)]
 pub(super) struct ReturnStart {
     pub(super) epoch: Option<Token>,
@@ -37,27 +38,27 @@ pub(super) struct ReturnStart {
     pub(super) ended_job: Option<EndedJob>,
 }
 
-/// How a run was closed.
+/// The verdict, report and evidence with which a cleaning run is closed.
 pub(super) struct RunResult<'a> {
     pub(super) verdict: Verdict,
     pub(super) report: Option<RunReport<'a>>,
     pub(super) evidence: Option<Evidence>,
 }
 
-/// What the agent reported of a run.
+/// The agent's report of a cleaning run.
 pub(super) struct RunReport<'a> {
     pub(super) receipt: &'a ReceiptView<'a>,
-    /// The receipt as the run's row has it.
+    /// The encoded receipt to store in the run's row.
     pub(super) kept: Cow<'a, [u8]>,
     pub(super) digest: ReceiptDigest,
 }
 
-/// How a worker leaves Cleaning.
+/// The transition by which a worker leaves Cleaning.
 pub(super) struct Exit {
     pub(super) step: Step,
     pub(super) to: WorkerState,
     pub(super) result: ReturnResult,
-    /// The operator who wanted it there.
+    /// The operator who requested this transition, if any.
     pub(super) audit: Option<AuditInfo>,
 }
 
@@ -68,7 +69,7 @@ impl RunResult<'_> {
 }
 
 impl Entry<'_> {
-    /// The first run of a new return; not yet in the worker's row.
+    /// Creates the first cleaning run of a new return. The caller stores it in the worker's row.
     pub(super) fn first_run(&mut self, id: &WorkerId, cause: Cause, begin: &ReturnStart) -> Cleaning {
         let run = self.state.draw();
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
@@ -102,7 +103,7 @@ impl Entry<'_> {
         cleaning
     }
 
-    /// Begins a return: the only way into Cleaning for a worker that has a row.
+    /// Begins a return and returns its ID. This is the only way for an existing worker to enter Cleaning.
     pub(super) fn begin_cleaning(&mut self, id: &WorkerId, step: Step, cause: Cause, begin: ReturnStart) -> Token {
         let cleaning = self.first_run(id, cause, &begin);
         let return_id = cleaning.return_id;
@@ -115,7 +116,7 @@ impl Entry<'_> {
         return_id
     }
 
-    /// A Cleaning, Ready or Available worker has no session: Lost.
+    /// Moves a Cleaning, Ready or Available worker to Lost because it has no session.
     pub(super) fn mark_lost(&mut self, id: &WorkerId) {
         let give_up_at = self.now() + self.spec(id).retention.lost;
         let to = WorkerState::Lost { give_up_at };
@@ -129,10 +130,10 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.session = None);
     }
 
-    /// Closes the open run, steps out of Cleaning, and ends the return.
+    /// Closes the open run, moves the worker out of Cleaning and ends the return.
     pub(super) fn leave_cleaning(&mut self, id: &WorkerId, closing: RunResult<'_>, exit: Exit) {
         let Exit { step, to, result, audit } = exit;
-        // Its plan may be forgotten with its run.
+        // Check this first, because closing the run may delete the settings that contain its plan.
         let dirty = self.left_dirty(id, &result, closing.report.as_ref().map(|report| report.receipt));
         let (cleaning, run) = self.close_run(id, &closing.verdict, closing.report);
         let mut detail = StepDetail { verdict: Some(closing.verdict), audit, ..run_detail(cleaning) };
@@ -152,7 +153,7 @@ impl Entry<'_> {
         self.update_pool_outage(id);
     }
 
-    /// Writes the open run's row. The worker's row is the caller's to change.
+    /// Writes the history row of the open run. The caller must update the worker's row.
     fn close_run(&mut self, id: &WorkerId, verdict: &Verdict, report: Option<RunReport<'_>>) -> (&Cleaning, Run) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run is closed");
@@ -193,7 +194,7 @@ impl Entry<'_> {
         })));
     }
 
-    /// A run failed or was late: a new run while attempts are left, else Maintenance.
+    /// Handles a failed or late run by starting another, or by moving the worker to Maintenance if no attempts remain.
     pub(super) fn run_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, closing: RunResult<'_>) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -212,7 +213,7 @@ impl Entry<'_> {
         });
     }
 
-    /// The agent's new session replaces the open run; the tenth replacement counts as a failed attempt.
+    /// Replaces the open run because the agent has a new session. The tenth replacement counts as a failed attempt.
     pub(super) fn replace_run(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
@@ -225,8 +226,8 @@ impl Entry<'_> {
         self.new_run(id, &spec, Step::Replace, closing, |cleaning| cleaning.replaced = replaced);
     }
 
-    /// What operators want has changed: where that cuts the open run's plan to its stop step, or no longer does, a
-    /// new run replaces it. The agent ends what it had begun; it is no attempt.
+    /// Replaces the open run if an operator action changed whether its plan is limited to the stop step. The agent
+    /// aborts the old run, which does not count as an attempt.
     pub(super) fn update_stop_only(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cut = worker.stop_only();
@@ -249,7 +250,7 @@ impl Entry<'_> {
         let mut cleaning = cleaning.clone();
         self.state.cold.keep_run(id, cleaning.return_id, run);
         change(&mut cleaning);
-        // What was declared of the worker meanwhile cuts the plan from here on.
+        // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
         cleaning.run = self.state.draw();
         cleaning.generation = self.state.pools.get(&id.pool).expect("every worker has a pool").generation;
@@ -263,7 +264,7 @@ impl Entry<'_> {
     }
 }
 
-/// What every event of a run says.
+/// Returns the details that every event about a cleaning run includes.
 pub(super) fn run_detail(cleaning: &Cleaning) -> StepDetail {
     StepDetail {
         cause: Some(cleaning.cause),

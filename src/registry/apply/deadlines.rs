@@ -1,12 +1,15 @@
-//! What the clock demands of workers at rest: retry, give up, remove; and the agent's word that it knows of a retirement.
+//! Applies the timed commands that retry, give up on and remove out-of-service workers, and records an agent's
+//! acknowledgment of a retirement.
 //!
-//! A retired worker's row is kept until its agent has acknowledged the retirement: else the agent would register the worker
-//! again. An agent that is away may never do so. While no session serves the worker its row is therefore kept for
-//! `retention.lost` and then removed. If the agent comes back later still, the worker joins as a new one: it is cleaned first,
-//! and has higher tokens.
+//! A retired worker's row is kept until its agent acknowledges the retirement, since the agent would otherwise register
+//! the worker again. A disconnected agent may never do so, so a row without a session is removed after
+//! `retention.lost`. If the agent returns later than that, the worker joins as a new one: it is cleaned first and gets
+//! higher tokens.
 //!
-//! Invariants
-//! * Each checks its deadline against log time and the grace again: `due` only proposes.
+//! # Invariants
+//!
+//! * Each command checks its deadline against log time and the grace period again, because `due` only proposes
+//!   commands.
 
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
@@ -41,7 +44,7 @@ impl Entry<'_> {
             if suspended {
                 worker.reset_retries();
             } else if is_free {
-                // The failure may have been counted as a flap before it was known to be shared.
+                // The failure may have been counted as a flap before it was known to be part of a pool outage.
                 let failed_at = worker.entered.at;
                 worker.edit_rare(|rare| rare.failures.outages.forget_at(failed_at));
             } else {

@@ -1,13 +1,16 @@
-//! Digest marks: where replicas compare their states.
+//! Creates digest marks, the revisions at which replicas compare their states, and evaluates the reported digests.
 //!
-//! A mark is each revision divisible by [`DIGEST_MARK_REVISIONS`](crate::limits::DIGEST_MARK_REVISIONS) and each entry
-//! that carries log time past a multiple of [`DIGEST_MARK_EVERY`](crate::limits::DIGEST_MARK_EVERY). While replicas disagree,
-//! time stands still and revisions hardly go on; then each entry of ticks alone is one, which the leader writes each second.
+//! A mark is created at each revision divisible by [`DIGEST_MARK_REVISIONS`](crate::limits::DIGEST_MARK_REVISIONS) and
+//! at each entry that advances log time past a multiple of [`DIGEST_MARK_EVERY`](crate::limits::DIGEST_MARK_EVERY).
+//! While replicas disagree, log time is frozen and few entries are written, so every entry that contains only ticks is
+//! a mark too. The leader writes one each second.
 //!
-//! Invariants
-//! * The first report per replica and mark counts.
-//! * Two values without a majority stop all writes and log time; a majority at that mark or a later one settles it, and
-//!   begins a grace. Replicas that agree on a whole state agree on all that led to it.
+//! # Invariants
+//!
+//! * Only the first report of each replica for a mark counts.
+//! * Conflicting digests without a majority stop all writes and freeze log time. A majority at that mark or a later one
+//!   resolves the dispute and starts a grace period, because replicas that agree on a whole state agree on everything
+//!   that led to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,10 +26,10 @@ use crate::time::LogTime;
 
 use super::entry::Entry;
 
-/// Applies a membership entry of the log: from now on its voters compare their digests.
+/// Applies a Raft membership entry, which sets the voters whose digests are compared.
 ///
-/// Below [`MEMBER_DIGESTS_LEVEL`](limits::MEMBER_DIGESTS_LEVEL) it changes nothing. What a removed replica has reported is
-/// dropped, and with it a dispute that it had with the others.
+/// Does nothing below [`MEMBER_DIGESTS_LEVEL`](limits::MEMBER_DIGESTS_LEVEL). The reports of removed replicas are
+/// dropped, which ends any dispute that they caused.
 pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     if state.feature_level() < limits::MEMBER_DIGESTS_LEVEL || state.group().voters == voters {
         return;
@@ -43,7 +46,8 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     }
 }
 
-/// Looks which mark is disputed now. Where none is, a grace begins: who could not renew or report meanwhile does so first.
+/// Records the oldest disputed mark. If there is none, starts a grace period so that clients and agents can renew and
+/// report before deadlines are enforced.
 fn find_dispute(state: &mut State) {
     let open = state.marks.iter().find(|(_, mark)| mark.is_disputed()).map(|(mark, _)| *mark);
     let group = state.edit_group();
@@ -54,7 +58,8 @@ fn find_dispute(state: &mut State) {
 }
 
 impl Entry<'_> {
-    /// Makes this entry a mark, if it is one. `ticks`: it holds nothing else.
+    /// Creates a digest mark at this entry if one is due, and returns `true` if it did. `only_ticks` says that the
+    /// entry contains nothing but ticks.
     pub(super) fn mark(&mut self, before: LogTime, ticks: bool) -> bool {
         let revision = self.moment.revision;
         let every = limits::DIGEST_MARK_EVERY.0;

@@ -1,8 +1,10 @@
-//! One entry being applied: the state, the moment, and what all areas share: finding a worker, stepping it, noting
-//! facts.
+//! The context for applying one log entry, with shared helpers that look up workers, change their state and emit
+//! events.
 //!
-//! Invariants
-//! * `step` is the only place where a worker's state is replaced; it asserts that the table allows it.
+//! # Invariants
+//!
+//! * `step` is the only function that replaces a worker's state. It asserts that the transition table allows the
+//!   change.
 
 use std::sync::Arc;
 
@@ -20,25 +22,26 @@ use crate::worker::{
     AuditInfo, Cause, MaintenanceReason, RetiredReason, StateKind, Step, Verdict, Worker, WorkerState, next,
 };
 
-/// A return has one, a report three. Many entries have only reports.
+/// The number of events to preallocate per request. A return emits one event and a report three, and many entries
+/// contain only reports.
 const EVENTS_PER_REQUEST: usize = 3;
 
-/// One entry being applied.
+/// The context for applying one log entry to the state.
 pub(super) struct Entry<'a> {
     pub(super) state: &'a mut State,
     pub(super) moment: Moment,
     pub(super) events: Vec<Event>,
-    /// Waiters that this entry may still grant.
+    /// The number of waiters that this entry may still grant.
     pub(super) grants_left: usize,
-    /// Waiters and rows of deleted pools that this entry may still end.
+    /// The number of waiters and rows of deleted pools that this entry may still remove.
     pub(super) endings_left: usize,
-    /// Rows that this entry may still trim.
+    /// The number of rows that this entry may still trim.
     pub(super) trims_left: usize,
-    /// Set where the request being served is answered from the record: the revision of its first answer.
+    /// The revision of the original response, if the current request is a retry answered from its recorded outcome.
     pub(super) first: Option<Revision>,
 }
 
-/// What a step's event says beside the states.
+/// The details of a transition event, other than the old and new states.
 #[derive(Default)]
 pub(super) struct StepDetail {
     pub(super) cause: Option<Cause>,
@@ -51,7 +54,7 @@ pub(super) struct StepDetail {
     pub(super) attempt: Option<u32>,
     pub(super) return_id: Option<Token>,
     pub(super) audit: Option<AuditInfo>,
-    /// Where no operator has said why.
+    /// The reason to report if no operator gave one.
     pub(super) because: Option<Arc<str>>,
     pub(super) evidence: Option<Evidence>,
 }
@@ -79,13 +82,13 @@ impl<'a> Entry<'a> {
         self.state.feature_level() >= level
     }
 
-    /// A pool that is in use: one that is being emptied is gone for all who ask.
+    /// Returns a pool, or a refusal if it does not exist or is being deleted.
     pub(super) fn pool(&self, id: &PoolId) -> Result<&Pool, Refusal> {
         let pool = self.state.pools.get(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
         if pool.closed.is_some() { Err(Refusal::PoolDeleted { pool: id.clone() }) } else { Ok(pool) }
     }
 
-    /// The settings of a worker's pool as they are now.
+    /// Returns the current settings of a worker's pool.
     pub(super) fn spec(&self, id: &WorkerId) -> &Arc<PoolSpec> {
         &self.state.pools.get(&id.pool).expect("every worker has a pool").spec
     }
@@ -94,7 +97,7 @@ impl<'a> Entry<'a> {
         self.state.workers.get(id).ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })
     }
 
-    /// The worker, if its newest token is the one that was believed.
+    /// Returns the worker, or a refusal if `token` is not its latest token.
     pub(super) fn current_worker(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
         let worker = self.worker(id)?;
         if worker.token == token {
@@ -104,13 +107,13 @@ impl<'a> Entry<'a> {
         Err(Refusal::StaleToken { worker: id.clone(), presented: token, current: worker.token, state })
     }
 
-    /// Refuses a timed command whose deadline has not come, or that is held back by the grace.
+    /// Refuses a timed command whose deadline has not passed or is postponed by the grace period.
     pub(super) fn judge_due(&self, deadline: LogTime) -> Result<(), Refusal> {
         let due_at = self.state.group().due_at(deadline);
         if due_at <= self.now() { Ok(()) } else { Err(Refusal::NotDue { due_at }) }
     }
 
-    /// Refuses what is not of the live session of the worker's agent.
+    /// Refuses a request unless `session` is the live session that serves the worker.
     pub(super) fn served_by(&self, worker: &Worker, session: SessionId) -> Result<(), Refusal> {
         if worker.session == Some(session) {
             return Ok(());
@@ -118,8 +121,8 @@ impl<'a> Entry<'a> {
         Err(Refusal::SessionEnded { session, current: self.successor(worker, session) })
     }
 
-    /// What superseded a session that is presented for a worker: the one that serves it, or where none does (it is retired,
-    /// or was not registered again) the live one of its agent.
+    /// Returns the session that replaced `session`, if any. This is the session that serves the worker or, if the
+    /// worker is retired or was not registered again, its agent's live session.
     pub(super) fn successor(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
         let agents = || self.state.agents.get(&worker.agent).and_then(|agent| agent.session);
         worker.session.or_else(agents).filter(|live| *live != session)
@@ -137,7 +140,7 @@ impl<'a> Entry<'a> {
         self.note(Fact::WorkerNoted { worker: id.clone(), state, note });
     }
 
-    /// Moves a worker to a state, with an event. Returns the state that it leaves.
+    /// Moves a worker to a new state and emits an event. Returns the previous state.
     pub(super) fn step(&mut self, id: &WorkerId, step: Step, to: WorkerState, detail: StepDetail) -> WorkerState {
         let moment = self.moment;
         let kind = to.kind();
@@ -160,7 +163,7 @@ impl<'a> Entry<'a> {
         });
         let from = left.kind();
         let stays = kind == StateKind::Maintenance && from == StateKind::Maintenance;
-        // An operation on a worker in Maintenance takes nothing away from what was seen of it.
+        // An operator action on a worker that stays in Maintenance keeps the stored evidence.
         if (kind == StateKind::Maintenance || from == StateKind::Maintenance) && !(stays && detail.evidence.is_none()) {
             let evidence = detail.evidence.as_ref().filter(|_| kind == StateKind::Maintenance);
             self.state.cold.put_evidence(&mut self.state.pending, id, evidence);
@@ -168,7 +171,7 @@ impl<'a> Entry<'a> {
         if kind == StateKind::Retired {
             self.state.set_failed_check(id, None);
         }
-        // A clean worker is offered in the same entry, unless it is cordoned.
+        // A clean worker is offered in the same entry unless it is cordoned, so `Pass` releases no reservations.
         if COMING.contains(&from) && !COMING.contains(&kind) && step != Step::Pass {
             self.release_in_vain(id);
         }
@@ -197,7 +200,7 @@ impl<'a> Entry<'a> {
         left
     }
 
-    /// Notes that a row was made or removed.
+    /// Emits an event for the creation or removal of a worker's row.
     pub(super) fn note_row(&mut self, worker: &Worker, to: Option<StateKind>, detail: StepDetail) {
         let made = to.is_some();
         self.note(Fact::Worker(Box::new(WorkerMoved {
@@ -224,7 +227,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Refuses texts of an operator that are too long.
+/// Validates the lengths of an operator's name and reason.
 pub(super) fn judge_operator(actor: &str, reason: &str) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.at_most("actor", actor.len(), limits::ID_BYTES_MAX);
@@ -233,7 +236,7 @@ pub(super) fn judge_operator(actor: &str, reason: &str) -> Result<(), Refusal> {
 }
 
 impl Violations {
-    /// Refuses the command if there are any.
+    /// Returns an `Invalid` refusal if there are any violations.
     pub(super) fn refuse(self) -> Result<(), Refusal> {
         if self.0.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations: self.0 }) }
     }

@@ -1,13 +1,13 @@
-//! The failure policy at work: what counts against job keys, probes and steps, and the operators' commands that end it.
+//! Applies the failure policy: counts failures against job keys, probes and cleaning steps, and handles the operator
+//! commands that reset them. The thresholds are defined in [`crate::failure_policy`].
 //!
-//! Invariants
-//! * Counting looks at one row, or at the slots of one window, never at workers. What is full or older than the window is not
-//!   counted, and nothing is refused for that.
-//! * A blocked key is granted nothing, neither at once nor when its turn comes. Its waiters end only then: so blocking a key
-//!   scans no queue, and a waiter whose key is unblocked in time loses nothing.
-//! * An open breaker changes nothing but the judgment of its probe.
+//! # Invariants
 //!
-//! Never here: limits and what follows from them; that is [`crate::failure_policy`].
+//! * Counting reads one row or the slots of one window, and never scans workers. A failure that exceeds a size limit or
+//!   is older than the window is ignored, and causes no refusal.
+//! * A blocked key is never granted a worker. Its waiters end only when their turn comes, so blocking a key scans no
+//!   queue, and a waiter whose key is unblocked in time keeps its place.
+//! * An open circuit breaker affects only how its probe is evaluated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ impl Entry<'_> {
         Some(key.clone())
     }
 
-    /// Notes what the holder declared at the end of a lease, and whether its job was one failure too many.
+    /// Emits events for any declaration that the holder made at the end of a lease, and for a quarantine that the job's
+    /// failure caused.
     pub(super) fn note_job_outcome(
         &mut self,
         id: &WorkerId,
@@ -56,15 +57,15 @@ impl Entry<'_> {
             }
         }
         let failures = self.state.workers.get(id).expect("a lease's end removes no row").failures();
-        // A quarantined worker is not lent: it is quarantined since this very lease.
+        // A quarantined worker is never leased, so this lease must have caused the quarantine.
         if failures.quarantined {
             let jobs = failures.failed_jobs.causes();
             self.note_worker(id, Note::Fenced { jobs });
         }
     }
 
-    /// A report says that the job declared something in its folder; later runs may say so again. The run goes on to its
-    /// verdict.
+    /// Records a declaration that the job left in its directory, as reported in a receipt. Later runs may report it
+    /// again. The run still gets its verdict.
     pub(super) fn declare(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
         if self.spec(id).failure_options.advisory_declarations {
             // The agent repeats the declaration in every receipt until the next lease, so only the first one is announced.
@@ -80,7 +81,7 @@ impl Entry<'_> {
         self.count_dirty(id, cleaning.job_key.as_ref());
     }
 
-    /// Whether a return that ends so, with the receipt of the open run, says that its job left the worker dirty.
+    /// Returns `true` if the return's result and the open run's receipt show that the job left the worker dirty.
     pub(super) fn left_dirty(&self, id: &WorkerId, result: &ReturnResult, receipt: Option<&ReceiptView<'_>>) -> bool {
         let ReturnResult::Failed(reason) = result else { return false };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -107,9 +108,9 @@ impl Entry<'_> {
         }
     }
 
-    /// The refusal of a job with these labels, if its key is blocked.
+    /// Returns the refusal for a job with these labels if its key is blocked.
     ///
-    /// A key that is blocked without a team applies to all teams. This keeps the blocks that were made before keys had teams.
+    /// A key that is blocked without a team applies to all teams. This preserves blocks from before keys had teams.
     pub(super) fn blocked(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
         let key = self.state.pools.get(pool)?.spec.faults.key_of(labels)?;
         let find = |name: Arc<str>| self.state.job_key(&(pool.clone(), name)).filter(|row| row.blocked.is_some());
@@ -117,7 +118,7 @@ impl Entry<'_> {
         Some(Refusal::JobKeyFenced { pool: pool.clone(), key: key.clone(), workers: row.workers.causes() })
     }
 
-    /// Refuses a job whose key is blocked, or could not be a row's name.
+    /// Refuses a job whose key is blocked or is not a valid row name.
     pub(super) fn judge_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
         if let Some(key) = self.job_key_of(pool, labels) {
             let mut violations = Violations::default();
@@ -152,7 +153,7 @@ impl Entry<'_> {
         Ok(Outcome::JobKeyUnfenced { pool: pool.clone(), key: key.clone() })
     }
 
-    /// Removes the job keys of a deleted pool, as far as this entry may.
+    /// Removes the job keys of a deleted pool, up to this entry's remaining budget.
     pub(super) fn forget_job_keys(&mut self, pool: &PoolId) {
         let first: JobKeyId = (pool.clone(), "".into());
         let keys = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
@@ -163,8 +164,8 @@ impl Entry<'_> {
         }
     }
 
-    /// A worker went to Maintenance for this, by a run with the settings of that generation: what was asked for before they
-    /// were changed says nothing of the present plan.
+    /// Counts a worker's move to Maintenance against the probe or step that caused it, and opens the circuit breaker if
+    /// it trips. Runs with an older settings `generation` are ignored, because they say nothing about the current plan.
     pub(super) fn count_culprit(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let (rules, breaker) = (pool.spec.breaker, pool.breakers.get(&culprit).copied());
@@ -178,7 +179,7 @@ impl Entry<'_> {
         });
         let open = breaker.and_then(|breaker| breaker.open_since).is_some_and(|since| match culprit {
             Culprit::Probe(_) => true,
-            // Of a step nothing is changed, so it is reported again after the window.
+            // A step's breaker only raises a warning, so the warning is repeated after each window.
             Culprit::Step(_) => now.since(since) <= rules.window,
         });
         let index = self.state.index.pools.get(&id.pool).expect("every pool has an index");
@@ -212,7 +213,7 @@ impl Entry<'_> {
         Ok(Outcome::ProbeResumed { pool: pool.clone(), probe: probe.clone() })
     }
 
-    /// The settings were changed: what probes and steps did that are no longer the same is forgotten.
+    /// Resets the failure counts of the probes and steps that a settings update has changed.
     pub(super) fn reset_changed(&mut self, id: &PoolId, before: &PoolSpec, actor: &Arc<str>) {
         let pool = self.state.pools.get(id).expect("the caller has changed the pool");
         let index = self.state.index.pools.get(id).expect("every pool has an index");
@@ -230,7 +231,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Begins to count anew from here, and notes it of a probe that was suspended.
+    /// Closes a circuit breaker and restarts its count. Emits an event if this resumes a suspended probe.
     fn reset_breaker(&mut self, pool: &PoolId, culprit: Culprit, actor: &Arc<str>, because: &Arc<str>) {
         let breakers = &self.state.pools.get(pool).expect("the caller has found the pool").breakers;
         let since = breakers.get(&culprit).and_then(|breaker| breaker.open_since);
