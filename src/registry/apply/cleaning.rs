@@ -63,7 +63,7 @@ pub(super) struct Exit {
 }
 
 impl RunResult<'_> {
-    pub(super) fn silent(verdict: Verdict) -> Self {
+    pub(super) fn without_report(verdict: Verdict) -> Self {
         Self { verdict, report: None, evidence: None }
     }
 }
