@@ -96,17 +96,17 @@ impl Scope {
 }
 
 /// The name prefix of agent accounts.
-const AGENTS: &str = "agents/";
+const AGENT_ACCOUNT_PREFIX: &str = "agents/";
 
 impl AccountId {
     /// Returns the ID of the account that belongs to `agent`.
     pub fn of_agent(agent: &AgentId) -> Self {
-        Self(format!("{AGENTS}{agent}").into())
+        Self(format!("{AGENT_ACCOUNT_PREFIX}{agent}").into())
     }
 
     /// Returns the agent that owns this account, or `None` if it is not an agent account.
     pub fn agent(&self) -> Option<AgentId> {
-        self.as_str().strip_prefix(AGENTS).map(AgentId::from)
+        self.as_str().strip_prefix(AGENT_ACCOUNT_PREFIX).map(AgentId::from)
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scope_covers_names_and_beginnings_of_names() {
+    fn scope_matches_names_and_prefixes() {
         let scope = Scope(vec!["ci".into(), "gpu-*".into()]);
         let covers = |pool: &str| scope.covers(&PoolId::from(pool));
         assert!(covers("ci") && covers("gpu-a100") && covers("gpu-"));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agents_account_names_the_agent() {
+    fn agent_account_id_round_trips() {
         let agent = AgentId::from("agent-1");
         assert_eq!(AccountId::of_agent(&agent).agent(), Some(agent));
         assert_eq!(AccountId::from("agent-1").agent(), None);

@@ -23,8 +23,8 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     pub(super) fn create_account(&mut self, new: &NewAccount, team: Option<&Arc<str>>) -> Result<Outcome, Refusal> {
-        self.judge_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
-        judge(new, team)?;
+        self.require_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
+        validate_account(new, team)?;
         let (id, now) = (&new.account, self.now());
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
         if known.is_some_and(|known| known.secret != new.secret) {
@@ -33,8 +33,8 @@ impl Entry<'_> {
         if known.is_some_and(|known| !known.has_expired(now)) {
             return Ok(Outcome::AccountMade { account: id.clone() });
         }
-        self.judge_agent_key(new)?;
-        self.judge_join(new)?;
+        self.check_agent_key(new)?;
+        self.check_join_account(new)?;
         self.make_room_for_account(new.role)?;
         let mut expires_at = new.lifetime.map(|lifetime| now + lifetime);
         if let Some(agent) = id.agent() {
@@ -58,24 +58,24 @@ impl Entry<'_> {
     }
 
     pub(super) fn remove_account(&mut self, id: &AccountId) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::ACCOUNTS_LEVEL)?;
+        self.require_level(limits::ACCOUNTS_LEVEL)?;
         let (known, agent) = (self.state.accounts.get(id).is_some_and(|known| !known.is_removed()), id.agent());
         // An agent that joined before accounts existed has no account, but its key is still trusted.
-        let believed =
+        let has_trusted_key =
             |agent: &AgentId| self.state.agents.get(agent).is_some_and(|row| row.key != SecretHash::default());
-        if !known && !agent.as_ref().is_some_and(believed) {
+        if !known && !agent.as_ref().is_some_and(has_trusted_key) {
             return Err(Refusal::AccountNotFound { account: id.clone() });
         }
         self.state.remove_account(id);
         if let Some(agent) = agent {
-            self.keep_out(id, &agent);
+            self.revoke_agent(id, &agent);
         }
         Ok(Outcome::AccountRemoved { account: id.clone() })
     }
 
     /// Clears an agent's key and stores a tombstone for its account. If the table is full, the removal succeeds without
     /// a tombstone.
-    fn keep_out(&mut self, id: &AccountId, agent: &AgentId) {
+    fn revoke_agent(&mut self, id: &AccountId, agent: &AgentId) {
         let mut expires_at = Some(self.now() + limits::AGENT_ACCOUNT_KEPT);
         if let Some(row) = self.state.agents.edit(agent) {
             row.key = SecretHash::default();
@@ -87,15 +87,15 @@ impl Entry<'_> {
     }
 
     /// Refuses a key that differs from the agent's known key. An agent without a key may register a new one.
-    fn judge_agent_key(&self, new: &NewAccount) -> Result<(), Refusal> {
+    fn check_agent_key(&self, new: &NewAccount) -> Result<(), Refusal> {
         let Some(agent) = new.account.agent() else { return Ok(()) };
         let known = self.state.agents.get(&agent).map(|row| row.key);
-        let strange = known.is_some_and(|key| key != new.secret && key != SecretHash::default());
-        if strange { Err(Refusal::AgentKeyMismatch { agent }) } else { Ok(()) }
+        let is_mismatch = known.is_some_and(|key| key != new.secret && key != SecretHash::default());
+        if is_mismatch { Err(Refusal::AgentKeyMismatch { agent }) } else { Ok(()) }
     }
 
     /// Refuses an agent whose join account is missing, used up, or was created before the agent was removed.
-    fn judge_join(&self, new: &NewAccount) -> Result<(), Refusal> {
+    fn check_join_account(&self, new: &NewAccount) -> Result<(), Refusal> {
         let Some(join) = &new.join else { return Ok(()) };
         let removed = self.state.accounts.get(&new.account).filter(|account| account.is_removed());
         let is_older = |account: &Account| removed.is_some_and(|removed| account.made.revision < removed.made.revision);
@@ -129,7 +129,7 @@ impl Entry<'_> {
 }
 
 /// Validates the fields of a new account.
-fn judge(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
+fn validate_account(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     team.into_iter().for_each(|team| violations.name("team", team, limits::NAME_BYTES_MAX));
     violations.name("name", new.account.as_str(), limits::ID_BYTES_MAX);

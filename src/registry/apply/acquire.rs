@@ -49,16 +49,16 @@ impl Entry<'_> {
         several: Option<u32>,
         mark: Option<&RequestMark>,
     ) -> Result<Outcome, Refusal> {
-        self.judge_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
+        self.require_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
         let pool = self.pool(&acquire.pool)?;
-        judge(acquire, self.state.feature_level())?;
-        several.map_or(Ok(()), |count| judge_count(acquire, count))?;
+        validate_acquire(acquire, self.state.feature_level())?;
+        several.map_or(Ok(()), |count| validate_count(acquire, count))?;
         let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
-        self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
+        self.check_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.place(acquire, &spec);
         let held_back = self.held_back(acquire, count, place)?;
-        let asker = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
-        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, asker, &spec) };
+        let requester = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
+        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, requester, &spec) };
         if let Some(workers) = free {
             // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
@@ -73,7 +73,7 @@ impl Entry<'_> {
         }
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
-        self.judge_queue(acquire, &key)?;
+        self.check_can_queue(acquire, &key)?;
         Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
     }
 
@@ -83,7 +83,7 @@ impl Entry<'_> {
     }
 
     /// Refuses an acquire that does not want to wait, or that would exceed the pool's queue limits.
-    fn judge_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
+    fn check_can_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
         let pool = acquire.pool.clone();
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
         if acquire.wait == Millis(0) {
@@ -165,13 +165,13 @@ impl Entry<'_> {
 
     pub(super) fn expire_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         let waiter = self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
-        self.judge_due(waiter.expires_at)?;
+        self.check_due(waiter.expires_at)?;
         self.release_waiter(id, WaiterEnding::Expired);
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
     pub(super) fn cancel_acquire(&mut self, request: &RequestId, not_after: LogTime) -> Result<Outcome, Refusal> {
-        self.judge_window(request, not_after)?;
+        self.check_request_window(request, not_after)?;
         let row = self.state.outcome(request).filter(|row| row.lives_until >= self.now());
         let was = match row.map(|row| row.record.clone()) {
             None if self.answered(request) || not_after < self.now() => PriorState::Over,
@@ -240,7 +240,7 @@ fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) 
 }
 
 /// Validates the worker count of a multi-worker acquire.
-fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
+fn validate_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     if !(2..=limits::COUNT_MAX).contains(&count) {
         violations.add("count", format!("must be between 2 and {}", limits::COUNT_MAX));
@@ -252,7 +252,7 @@ fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
 }
 
 /// Validates the fields of an acquire.
-fn judge(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
+fn validate_acquire(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);
     let name = acquire.name.as_ref().map_or(0, |name| name.len());

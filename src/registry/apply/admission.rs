@@ -28,14 +28,14 @@ impl Entry<'_> {
         if self.now().since(cleaned_at) > self.spec(id).ready_max_age {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());
         } else {
-            self.offer_if_open(id);
+            self.offer_unless_cordoned(id);
         }
         Ok(self.moved(id))
     }
 
     /// Makes a Ready worker Available unless it is cordoned, and grants it to a matching waiter. The worker's receipt
     /// must be fresh.
-    pub(super) fn offer_if_open(&mut self, id: &WorkerId) {
+    pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
         if worker.cordon.is_some() {
@@ -49,7 +49,7 @@ impl Entry<'_> {
             Policy::LeastUsed => worker.uses,
         };
         let offer = Offer { policy_changes: pool.policy_changes, rank };
-        let idle_check_at = pool.spec.idle_check.map(|after| spread(id, self.now(), after.0));
+        let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check(id, self.now(), after.0));
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
         self.step(id, Step::Admit, to, StepDetail::default());
         self.serve_waiter(id);
@@ -61,7 +61,7 @@ impl Entry<'_> {
         let WorkerState::Available { idle_check_at, .. } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
-        self.judge_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
+        self.check_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         if index.idle_room() == 0 {
             return Err(Refusal::NothingOwed);
@@ -81,9 +81,9 @@ impl Entry<'_> {
 
 /// Returns the time of a worker's next idle check. A hash of the worker's name adds up to 25% of jitter, so that
 /// workers that joined together are not all checked at once.
-fn spread(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
+fn next_idle_check(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
     let hash = blake3::hash(id.name.as_bytes());
     let (first, _) = hash.as_bytes().split_first_chunk::<8>().expect("a hash has 32 bytes");
-    let later = u64::from_le_bytes(*first) % (after / 4 + 1);
-    LogTime(now.0.saturating_add(after).saturating_add(later))
+    let jitter = u64::from_le_bytes(*first) % (after / 4 + 1);
+    LogTime(now.0.saturating_add(after).saturating_add(jitter))
 }

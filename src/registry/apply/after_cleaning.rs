@@ -25,7 +25,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     /// Ends the cleaning of a worker whose receipt was accepted.
-    pub(super) fn cleaned(&mut self, id: &WorkerId, mut closing: RunResult<'_>) {
+    pub(super) fn cleaned(&mut self, id: &WorkerId, mut run_result: RunResult<'_>) {
         self.record_passed_check(id);
         let (now, spec) = (self.now(), self.spec(id).clone());
         let next = self.state.change_worker(id, |worker| {
@@ -33,7 +33,7 @@ impl Entry<'_> {
             worker.pending_move.take()
         });
         let exit = match next.map(|next| (next.then, next.audit)) {
-            None | Some((Then::Ready, _)) => self.state_after_cleaning(id, &mut closing),
+            None | Some((Then::Ready, _)) => self.state_after_cleaning(id, &mut run_result),
             Some((then @ Then::Retired, audit)) => {
                 let to = self.retired(id, RetiredReason::Operator);
                 Exit { step: Step::Retire, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
@@ -45,26 +45,26 @@ impl Entry<'_> {
                 Exit { step: Step::Maintain, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
             }
         };
-        self.leave_cleaning(id, closing, exit);
+        self.leave_cleaning(id, run_result, exit);
     }
 
     /// Returns the next state of a clean worker for which no operator action is pending.
-    fn state_after_cleaning(&self, id: &WorkerId, closing: &mut RunResult<'_>) -> Exit {
+    fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut RunResult<'_>) -> Exit {
         let exit = |step, to, result| Exit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reuse = &self.spec(id).reuse;
-        let worn = reuse.max_uses.is_some_and(|most| worker.uses >= most);
-        let old = reuse.max_age.is_some_and(|most| self.now().since(worker.registered.at) >= most);
+        let reached_max_uses = reuse.max_uses.is_some_and(|limit| worker.uses >= limit);
+        let reached_max_age = reuse.max_age.is_some_and(|limit| self.now().since(worker.registered.at) >= limit);
         if worker.broken {
             let (reason, to) = self.maintenance_for(id, MaintenanceReason::DeclaredBroken, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else if worker.do_not_reuse {
             exit(Step::Spend, self.retired(id, RetiredReason::DoNotReuse), ReturnResult::NotReused)
-        } else if worn || old {
+        } else if reached_max_uses || reached_max_age {
             exit(Step::Spend, self.retired(id, RetiredReason::Spent), ReturnResult::Spent)
         } else if worker.failures().quarantined {
             let jobs = worker.failures().failed_jobs.causes();
-            closing.evidence = Some(Evidence::new(format!("failed in a row: {}", jobs.join(", "))));
+            run_result.evidence = Some(Evidence::new(format!("failed in a row: {}", jobs.join(", "))));
             let (reason, to) = self.maintenance_for(id, MaintenanceReason::JobsFailed, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else {
@@ -73,14 +73,14 @@ impl Entry<'_> {
     }
 
     /// Ends the cleaning of a worker that has used all its attempts, or that is unhealthy, broken or held.
-    pub(super) fn cleaning_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, closing: RunResult<'_>) {
+    pub(super) fn cleaning_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = match worker.stop_only() {
             Some(StopOnly::Broken) => MaintenanceReason::DeclaredBroken,
             Some(StopOnly::Held) => MaintenanceReason::Held,
             None => reason,
         };
-        let result = if closing.verdict == Verdict::Stopped && reason == MaintenanceReason::Held {
+        let result = if run_result.verdict == Verdict::Stopped && reason == MaintenanceReason::Held {
             ReturnResult::Diverted(Then::Held)
         } else {
             ReturnResult::Failed(reason.clone())
@@ -110,13 +110,13 @@ impl Entry<'_> {
                 (Step::Fail, self.maintenance_for(id, reason, None).1, None)
             }
         };
-        self.leave_cleaning(id, closing, Exit { step, to, result, audit });
+        self.leave_cleaning(id, run_result, Exit { step, to, result, audit });
         let worker = self.state.workers.get(id).expect("it is there after a step");
         if let WorkerState::Maintenance(maintenance) = &worker.state
             && maintenance.given_up == Some(NoRetryReason::Flapping)
         {
             let outages = worker.failures().outages.causes();
-            self.note_worker(id, Note::Flapping { outages });
+            self.emit_worker_note(id, Note::Flapping { outages });
         }
     }
 
@@ -124,9 +124,9 @@ impl Entry<'_> {
     /// is longer and its agent is disconnected.
     pub(super) fn retired(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
         let retention = &self.spec(id).retention;
-        let served = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
-        let awaited = !served && reason != RetiredReason::Lost;
-        let kept = if awaited { retention.retired.max(retention.lost) } else { retention.retired };
+        let has_session = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
+        let awaits_agent = !has_session && reason != RetiredReason::Lost;
+        let kept = if awaits_agent { retention.retired.max(retention.lost) } else { retention.retired };
         WorkerState::Retired { reason, remove_at: self.now() + kept, acknowledged: false }
     }
 

@@ -123,7 +123,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.cleaning().is_some() {
             let exit = Exit { step: Step::Silence, to, result: ReturnResult::Lost, audit: None };
-            self.leave_cleaning(id, RunResult::silent(Verdict::Lost), exit);
+            self.leave_cleaning(id, RunResult::without_report(Verdict::Lost), exit);
         } else {
             self.step(id, Step::Silence, to, StepDetail::default());
         }
@@ -131,15 +131,15 @@ impl Entry<'_> {
     }
 
     /// Closes the open run, moves the worker out of Cleaning and ends the return.
-    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, closing: RunResult<'_>, exit: Exit) {
+    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: RunResult<'_>, exit: Exit) {
         let Exit { step, to, result, audit } = exit;
         // Check this first, because closing the run may delete the settings that contain its plan.
-        let dirty = self.left_dirty(id, &result, closing.report.as_ref().map(|report| report.receipt));
-        let (cleaning, run) = self.close_run(id, &closing.verdict, closing.report);
-        let mut detail = StepDetail { verdict: Some(closing.verdict), audit, ..run_detail(cleaning) };
+        let dirty = self.left_dirty(id, &result, run_result.report.as_ref().map(|report| report.receipt));
+        let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
+        let mut detail = StepDetail { verdict: Some(run_result.verdict), audit, ..run_detail(cleaning) };
         if let WorkerState::Maintenance(maintenance) = &to {
             detail.reason = Some(maintenance.reason.clone());
-            detail.evidence = closing.evidence;
+            detail.evidence = run_result.evidence;
         } else if let WorkerState::Retired { reason, .. } = &to {
             detail.retired = Some(*reason);
         }
@@ -195,18 +195,18 @@ impl Entry<'_> {
     }
 
     /// Handles a failed or late run by starting another, or by moving the worker to Maintenance if no attempts remain.
-    pub(super) fn run_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, closing: RunResult<'_>) {
+    pub(super) fn run_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run fails");
         if cleaning.attempt >= spec.cleaning.attempts {
-            self.cleaning_failed(id, reason, closing);
+            self.cleaning_failed(id, reason, run_result);
             return;
         }
         let rules = &spec.cleaning;
         let not_before = self.now() + backoff(rules.backoff, cleaning.attempt - 1, rules.backoff_max);
         let (attempt, replaced) = (cleaning.attempt + 1, 0);
-        self.new_run(id, &spec, Step::Rerun, closing, |cleaning| {
+        self.new_run(id, &spec, Step::Rerun, run_result, |cleaning| {
             cleaning.attempt = attempt;
             cleaning.replaced = replaced;
             cleaning.not_before = not_before;
@@ -217,24 +217,24 @@ impl Entry<'_> {
     pub(super) fn replace_run(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
-        let closing = RunResult::silent(Verdict::Replaced);
+        let run_result = RunResult::without_report(Verdict::Replaced);
         if replaced >= crate::limits::REPLACEMENTS_MAX {
-            self.run_failed(id, MaintenanceReason::CleaningTimedOut, closing);
+            self.run_failed(id, MaintenanceReason::CleaningTimedOut, run_result);
             return;
         }
         let spec = self.spec(id).clone();
-        self.new_run(id, &spec, Step::Replace, closing, |cleaning| cleaning.replaced = replaced);
+        self.new_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.replaced = replaced);
     }
 
     /// Replaces the open run if an operator action changed whether its plan is limited to the stop step. The agent
     /// aborts the old run, which does not count as an attempt.
     pub(super) fn update_stop_only(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let cut = worker.stop_only();
-        if worker.cleaning().is_some_and(|cleaning| cleaning.stop_only != cut) {
+        let stop_only = worker.stop_only();
+        if worker.cleaning().is_some_and(|cleaning| cleaning.stop_only != stop_only) {
             let spec = self.spec(id).clone();
-            let closing = RunResult::silent(Verdict::Overtaken);
-            self.new_run(id, &spec, Step::Replace, closing, |_| {});
+            let run_result = RunResult::without_report(Verdict::Overtaken);
+            self.new_run(id, &spec, Step::Replace, run_result, |_| {});
         }
     }
 
@@ -243,10 +243,10 @@ impl Entry<'_> {
         id: &WorkerId,
         spec: &Arc<PoolSpec>,
         step: Step,
-        closing: RunResult<'_>,
+        run_result: RunResult<'_>,
         change: impl FnOnce(&mut Cleaning),
     ) {
-        let (cleaning, run) = self.close_run(id, &closing.verdict, closing.report);
+        let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
         let mut cleaning = cleaning.clone();
         self.state.cold.keep_run(id, cleaning.return_id, run);
         change(&mut cleaning);
@@ -259,7 +259,7 @@ impl Entry<'_> {
         cleaning.assigned = self.moment;
         cleaning.queued = None;
         cleaning.started = None;
-        let detail = StepDetail { verdict: Some(closing.verdict), evidence: closing.evidence, ..run_detail(&cleaning) };
+        let detail = StepDetail { verdict: Some(run_result.verdict), evidence: run_result.evidence, ..run_detail(&cleaning) };
         self.step(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
     }
 }

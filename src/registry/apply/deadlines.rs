@@ -35,9 +35,9 @@ impl Entry<'_> {
         let suspended = self.state.waits_for_suspended_probe(worker);
         let brought_forward = self.state.delayed_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
         if !suspended && !brought_forward {
-            self.judge_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
+            self.check_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
-        let counts = u16::from(maintenance.reason != MaintenanceReason::Held);
+        let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
         let is_free = self.is_retry_free(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
@@ -48,7 +48,7 @@ impl Entry<'_> {
                 let failed_at = worker.entered.at;
                 worker.edit_rare(|rare| rare.failures.outages.forget_at(failed_at));
             } else {
-                worker.retries = worker.retries.saturating_add(counts);
+                worker.retries = worker.retries.saturating_add(retry_increment);
             }
             if ends_quarantine {
                 worker.clear_failed_jobs();
@@ -72,7 +72,7 @@ impl Entry<'_> {
                 return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
             }
         };
-        self.judge_due(at)?;
+        self.check_due(at)?;
         let to = self.retired(id, RetiredReason::Lost);
         let retired = Some(RetiredReason::Lost);
         self.step(id, Step::GiveUp, to, StepDetail { retired, ..StepDetail::default() });
@@ -85,7 +85,7 @@ impl Entry<'_> {
         if worker.state.kind() != StateKind::Retired {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
-        self.judge_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
+        self.check_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
         self.drop_row(id);
         Ok(Outcome::WorkerRemoved { worker: id.clone() })
     }
@@ -101,14 +101,14 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
         if !acknowledged {
-            let heard = self.now() + self.spec(id).retention.retired;
+            let retention_end = self.now() + self.spec(id).retention.retired;
             self.state.change_worker(id, |worker| {
                 if let WorkerState::Retired { acknowledged, remove_at, .. } = &mut worker.state {
                     *acknowledged = true;
-                    *remove_at = heard.min(*remove_at);
+                    *remove_at = retention_end.min(*remove_at);
                 }
             });
-            self.note_worker(id, Note::RetiredAcknowledged);
+            self.emit_worker_note(id, Note::RetiredAcknowledged);
         }
         Ok(Outcome::RetiredAcknowledged { worker: id.clone() })
     }

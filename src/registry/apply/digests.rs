@@ -42,13 +42,13 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     state.edit_group().voters = voters;
     let disputed = state.group().diverged.and_then(|mark| state.marks.get(&mark));
     if disputed.is_some_and(|mark| !mark.is_disputed()) {
-        find_dispute(state);
+        update_disputed_mark(state);
     }
 }
 
 /// Records the oldest disputed mark. If there is none, starts a grace period so that clients and agents can renew and
 /// report before deadlines are enforced.
-fn find_dispute(state: &mut State) {
+fn update_disputed_mark(state: &mut State) {
     let open = state.marks.iter().find(|(_, mark)| mark.is_disputed()).map(|(mark, _)| *mark);
     let group = state.edit_group();
     group.diverged = open;
@@ -60,13 +60,13 @@ fn find_dispute(state: &mut State) {
 impl Entry<'_> {
     /// Creates a digest mark at this entry if one is due, and returns `true` if it did. `only_ticks` says that the
     /// entry contains nothing but ticks.
-    pub(super) fn mark(&mut self, before: LogTime, ticks: bool) -> bool {
+    pub(super) fn mark(&mut self, before: LogTime, only_ticks: bool) -> bool {
         let revision = self.moment.revision;
         let every = limits::DIGEST_MARK_EVERY.0;
         let passes = before.0 / every < self.now().0 / every;
         let group = self.state.group();
         let wanted = passes || revision.0.is_multiple_of(limits::DIGEST_MARK_REVISIONS);
-        if group.cluster.is_none() || !(wanted || (ticks && group.diverged.is_some())) {
+        if group.cluster.is_none() || !(wanted || (only_ticks && group.diverged.is_some())) {
             return false;
         }
         self.state.marks.put(revision, Mark::default());
@@ -115,12 +115,12 @@ impl Entry<'_> {
     fn settle(&mut self, mark: Revision, agreed: Digest, reports: &BTreeMap<ReplicaId, Digest>) {
         self.state.marks.edit(&mark).expect("the caller has found the mark").agreed = Some(agreed);
         let older = self.state.marks.iter().take_while(|(older, _)| **older < mark);
-        let moot: Vec<Revision> = older.filter(|(_, older)| older.is_disputed()).map(|(older, _)| *older).collect();
-        for older in &moot {
+        let superseded: Vec<Revision> = older.filter(|(_, older)| older.is_disputed()).map(|(older, _)| *older).collect();
+        for older in &superseded {
             self.state.marks.remove(older);
         }
         if self.state.group().diverged.is_some_and(|diverged| diverged <= mark) {
-            find_dispute(self.state);
+            update_disputed_mark(self.state);
         }
         let differing = reports.iter().filter(|(_, value)| **value != agreed).map(|(replica, _)| *replica).collect();
         self.note(Fact::DigestAgreed { mark, digest: agreed, differing });

@@ -108,13 +108,13 @@ impl<'a> Entry<'a> {
     }
 
     /// Refuses a timed command whose deadline has not passed or is postponed by the grace period.
-    pub(super) fn judge_due(&self, deadline: LogTime) -> Result<(), Refusal> {
+    pub(super) fn check_due(&self, deadline: LogTime) -> Result<(), Refusal> {
         let due_at = self.state.group().due_at(deadline);
         if due_at <= self.now() { Ok(()) } else { Err(Refusal::NotDue { due_at }) }
     }
 
     /// Refuses a request unless `session` is the live session that serves the worker.
-    pub(super) fn served_by(&self, worker: &Worker, session: SessionId) -> Result<(), Refusal> {
+    pub(super) fn check_session(&self, worker: &Worker, session: SessionId) -> Result<(), Refusal> {
         if worker.session == Some(session) {
             return Ok(());
         }
@@ -135,7 +135,7 @@ impl<'a> Entry<'a> {
         self.events.push(Event { at, wall_ms, term, labels, fact });
     }
 
-    pub(super) fn note_worker(&mut self, id: &WorkerId, note: Note) {
+    pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
         let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
         self.note(Fact::WorkerNoted { worker: id.clone(), state, note });
     }
@@ -201,7 +201,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Emits an event for the creation or removal of a worker's row.
-    pub(super) fn note_row(&mut self, worker: &Worker, to: Option<StateKind>, detail: StepDetail) {
+    pub(super) fn emit_row_event(&mut self, worker: &Worker, to: Option<StateKind>, detail: StepDetail) {
         let made = to.is_some();
         self.note(Fact::Worker(Box::new(WorkerMoved {
             worker: worker.id.clone(),
@@ -228,7 +228,7 @@ impl<'a> Entry<'a> {
 }
 
 /// Validates the lengths of an operator's name and reason.
-pub(super) fn judge_operator(actor: &str, reason: &str) -> Result<(), Refusal> {
+pub(super) fn validate_actor_and_reason(actor: &str, reason: &str) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.at_most("actor", actor.len(), limits::ID_BYTES_MAX);
     violations.at_most("reason", reason.len(), limits::REASON_BYTES_MAX);

@@ -27,7 +27,7 @@ use crate::violation::Violations;
 use crate::warm::{TEAM_LABEL, cache_name};
 use crate::worker::Cleaning;
 
-use super::entry::{Entry, judge_operator};
+use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
     /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has no team.
@@ -50,7 +50,7 @@ impl Entry<'_> {
         outcome: Option<JobOutcome>,
     ) {
         if let Some(declared) = outcome.and_then(JobOutcome::declares) {
-            self.note_worker(id, Note::Declared { declared, job: Some(job.clone()) });
+            self.emit_worker_note(id, Note::Declared { declared, job: Some(job.clone()) });
             if !self.spec(id).failure_options.advisory_declarations {
                 let key = self.job_key_of(&id.pool, labels);
                 self.count_dirty(id, key.as_ref());
@@ -60,7 +60,7 @@ impl Entry<'_> {
         // A quarantined worker is never leased, so this lease must have caused the quarantine.
         if failures.quarantined {
             let jobs = failures.failed_jobs.causes();
-            self.note_worker(id, Note::Fenced { jobs });
+            self.emit_worker_note(id, Note::Fenced { jobs });
         }
     }
 
@@ -71,12 +71,12 @@ impl Entry<'_> {
             // The agent repeats the declaration in every receipt until the next lease, so only the first one is announced.
             let is_first_receipt = cleaning.epoch.is_some() && cleaning.attempt == 1;
             if is_first_receipt && cleaning.outcome.and_then(JobOutcome::declares) != Some(declared) {
-                self.note_worker(id, Note::Declared { declared, job: cleaning.job.clone() });
+                self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
             }
             return;
         }
         if self.state.change_worker(id, |worker| worker.declare(declared)) {
-            self.note_worker(id, Note::Declared { declared, job: cleaning.job.clone() });
+            self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
         }
         self.count_dirty(id, cleaning.job_key.as_ref());
     }
@@ -119,7 +119,7 @@ impl Entry<'_> {
     }
 
     /// Refuses a job whose key is blocked or is not a valid row name.
-    pub(super) fn judge_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
+    pub(super) fn check_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
         if let Some(key) = self.job_key_of(pool, labels) {
             let mut violations = Violations::default();
             violations.name("job_labels", &key, limits::ID_BYTES_MAX);
@@ -136,7 +136,7 @@ impl Entry<'_> {
         reason: &Arc<str>,
     ) -> Result<Outcome, Refusal> {
         self.pool(pool)?;
-        judge_operator(actor, reason)?;
+        validate_actor_and_reason(actor, reason)?;
         let in_all_teams = self.has_level(limits::AVAILABILITY_LEVEL);
         let is_named = |name: &Arc<str>| name == key || (in_all_teams && split_job_key(name).1 == &**key);
         let first: JobKeyId = (pool.clone(), "".into());
@@ -205,7 +205,7 @@ impl Entry<'_> {
         reason: &Arc<str>,
     ) -> Result<Outcome, Refusal> {
         let suspended = is_suspended(&self.pool(pool)?.breakers, probe);
-        judge_operator(actor, reason)?;
+        validate_actor_and_reason(actor, reason)?;
         if !suspended {
             return Err(Refusal::ProbeNotSuspended { pool: pool.clone(), probe: probe.clone() });
         }
@@ -214,7 +214,7 @@ impl Entry<'_> {
     }
 
     /// Resets the failure counts of the probes and steps that a settings update has changed.
-    pub(super) fn reset_changed(&mut self, id: &PoolId, before: &PoolSpec, actor: &Arc<str>) {
+    pub(super) fn reset_changed_breakers(&mut self, id: &PoolId, before: &PoolSpec, actor: &Arc<str>) {
         let pool = self.state.pools.get(id).expect("the caller has changed the pool");
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let changed = |culprit: &&Culprit| !culprit.is_same_in(&before.plan, &pool.spec.plan);

@@ -16,7 +16,7 @@ use crate::violation::Violations;
 use crate::warm::TEAM_LABEL;
 use crate::worker::{AuditInfo, Cause, WorkerState};
 
-use super::entry::{Entry, judge_operator};
+use super::entry::{Entry, validate_actor_and_reason};
 use super::leases::{LeaseEnding, superseded};
 
 impl Entry<'_> {
@@ -57,7 +57,7 @@ impl Entry<'_> {
         job: Option<&JobId>,
         more: &Labels,
     ) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
+        self.require_level(limits::JOBS_LEVEL)?;
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
@@ -81,14 +81,14 @@ impl Entry<'_> {
                     (lease.job, lease.job_labels) = (job.clone(), labels.clone());
                 }
             });
-            self.note_worker(id, Note::JobDescribed { epoch, job, labels });
+            self.emit_worker_note(id, Note::JobDescribed { epoch, job, labels });
         }
         Ok(Outcome::JobDescribed { worker: id.clone(), epoch })
     }
 
     pub(super) fn stop_job(&mut self, job: &LiveJob, actor: &Arc<str>, reason: &Arc<str>) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
-        judge_operator(actor, reason)?;
+        self.require_level(limits::JOBS_LEVEL)?;
+        validate_actor_and_reason(actor, reason)?;
         let (id, epoch) = match job {
             LiveJob::Waiting(waiter) => return self.cancel_waiter(*waiter),
             LiveJob::Running(id, epoch) => (&self.state.shared_name(id), *epoch),
@@ -101,8 +101,8 @@ impl Entry<'_> {
     }
 
     pub(super) fn visit_job(&mut self, id: &WorkerId, job: &JobId, visitor: &Visitor) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
-        judge_operator(&visitor.actor, "")?;
+        self.require_level(limits::JOBS_LEVEL)?;
+        validate_actor_and_reason(&visitor.actor, "")?;
         let id = &self.state.shared_name(id);
         self.worker(id)?;
         let mut visits = self.state.visits(id).to_vec();
@@ -115,7 +115,7 @@ impl Entry<'_> {
         visits.push(Visit { visitor: visitor.clone(), began: self.moment });
         self.state.visits.put(id.clone(), visits);
         let Visitor { epoch, actor, enters, .. } = visitor.clone();
-        self.note_worker(id, Note::JobVisited { epoch, job: job.clone(), actor, enters });
+        self.emit_worker_note(id, Note::JobVisited { epoch, job: job.clone(), actor, enters });
         Ok(Outcome::JobVisited { worker: id.clone(), epoch })
     }
 }

@@ -64,7 +64,7 @@ impl Entry<'_> {
         });
         self.release_request(request.as_ref());
         if claims {
-            self.note_worker(id, Note::LeaseClaimed { epoch: *epoch });
+            self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
         }
         let deadline = drain_at.map_or(granted, |at| granted.min(at));
         let granted = deadline.since(now);
@@ -80,7 +80,7 @@ impl Entry<'_> {
         exit_code: Option<u8>,
     ) -> Result<Outcome, Refusal> {
         if outcome == JobOutcome::NotStarted {
-            self.judge_level(limits::AVAILABILITY_LEVEL)?;
+            self.require_level(limits::AVAILABILITY_LEVEL)?;
         }
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
@@ -104,7 +104,7 @@ impl Entry<'_> {
         let state = worker.state.kind();
         let lease = worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state })?;
         let drain = worker.drain.as_ref().filter(|drain| drain.deadline <= lease.deadline);
-        self.judge_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
+        self.check_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
         let cause = if drain.is_some() { Cause::Drained } else { Cause::LeaseExpired };
         let audit = drain.map(|drain| drain.audit.clone());
         self.end_lease(id, cause, LeaseEnding { audit, ..LeaseEnding::default() });

@@ -21,7 +21,7 @@ use super::entry::Entry;
 impl Entry<'_> {
     /// Asks for as many waiters as one command may; `due` lists the pool again for the rest.
     pub(super) fn ask_to_make_way(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::SHARING_LEVEL)?;
+        self.require_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
         while waiters < limits::ASKERS_PER_COMMAND_MAX
             && let Some((waiter, workers)) = self.state.next_to_ask(pool)
@@ -43,7 +43,7 @@ impl Entry<'_> {
         let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
         let audit = AuditInfo { actor: MAKE_WAY_ACTOR.into(), reason: format!("for {job}").into(), at: self.now() };
         let (deadline, actor, because) = (lease.deadline, audit.actor.clone(), audit.reason.clone());
-        self.note_worker(id, Note::Draining { deadline, then: Then::Ready, actor, because });
+        self.emit_worker_note(id, Note::Draining { deadline, then: Then::Ready, actor, because });
         self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
     }
 }

@@ -23,7 +23,7 @@ use crate::worker::{
 };
 
 use super::cleaning::ReturnStart;
-use super::entry::{Entry, StepDetail, judge_operator};
+use super::entry::{Entry, StepDetail, validate_actor_and_reason};
 use super::leases::LeaseEnding;
 use super::pools::judge_etag;
 
@@ -36,7 +36,7 @@ impl Entry<'_> {
         reason: &Arc<str>,
         etag: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        judge_operator(actor, reason)?;
+        validate_actor_and_reason(actor, reason)?;
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         judge_etag(etag, worker.generation)?;
@@ -63,7 +63,7 @@ impl Entry<'_> {
             Operation::Resume => self.resume(id, audit),
             Operation::Release => {
                 self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.released = Some(audit.clone())));
-                self.note_worker(id, Note::Released { actor: audit.actor, because: audit.reason });
+                self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
             }
             Operation::OfLease { operation, .. } => self.carry_out(id, operation, audit),
         }
@@ -71,7 +71,7 @@ impl Entry<'_> {
 
     fn cordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
-        self.note_worker(id, Note::Cordoned { actor, because });
+        self.emit_worker_note(id, Note::Cordoned { actor, because });
         self.withhold(id);
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
@@ -85,7 +85,7 @@ impl Entry<'_> {
             }
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain);
         });
-        self.note_worker(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
         self.update_stop_only(id);
     }
 
@@ -95,7 +95,7 @@ impl Entry<'_> {
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
-        self.note_worker(id, Note::Draining { deadline, then, actor, because });
+        self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
         self.withhold(id);
         self.state.change_worker(id, |worker| {
             worker.cordon = Some(Box::new(audit.clone()));
@@ -118,7 +118,7 @@ impl Entry<'_> {
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
         let working = busy || self.state.workers.get(id).is_some_and(|worker| worker.cleaning().is_some());
         if working {
-            self.note_worker(id, Note::NextOrdered { then, actor, because });
+            self.emit_worker_note(id, Note::NextOrdered { then, actor, because });
         }
         self.move_when_free(id, then, MoveOrigin::Operator, audit.clone());
         if busy && now {
@@ -183,7 +183,7 @@ impl Entry<'_> {
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        self.note_worker(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
         self.update_stop_only(id);
     }
 }

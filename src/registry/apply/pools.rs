@@ -20,7 +20,7 @@ use crate::violation::Violations;
 use crate::worker::StateKind;
 
 use super::acquire::WaiterEnding;
-use super::entry::{Entry, StepDetail, judge_operator};
+use super::entry::{Entry, StepDetail, validate_actor_and_reason};
 
 impl Entry<'_> {
     pub(super) fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<Outcome, Refusal> {
@@ -55,7 +55,7 @@ impl Entry<'_> {
     }
 
     /// Refuses what begins with a later feature level.
-    pub(super) fn judge_level(&self, needed: u32) -> Result<(), Refusal> {
+    pub(super) fn require_level(&self, needed: u32) -> Result<(), Refusal> {
         let current = self.state.feature_level();
         if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
     }
@@ -64,8 +64,8 @@ impl Entry<'_> {
         let mut violations = Violations::default();
         violations.name("pool", id.as_str(), limits::NAME_BYTES_MAX);
         violations.refuse()?;
-        judge_operator(actor, "")?;
-        self.judge_level(spec.feature_level())?;
+        validate_actor_and_reason(actor, "")?;
+        self.require_level(spec.feature_level())?;
         judge_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
@@ -95,8 +95,8 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         let pool = self.pool(id)?;
         judge_etag(etag, pool.generation)?;
-        judge_operator(actor, "")?;
-        self.judge_level(spec.feature_level())?;
+        validate_actor_and_reason(actor, "")?;
+        self.require_level(spec.feature_level())?;
         judge_spec(spec)?;
         let (old, before) = (pool.generation, pool.spec.clone());
         if *before == *spec {
@@ -111,7 +111,7 @@ impl Entry<'_> {
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
-        self.reset_changed(id, &before, actor);
+        self.reset_changed_breakers(id, &before, actor);
         let (was, is) = (&before.placement.sharing, &spec.placement.sharing);
         if was.account_label() != is.account_label() {
             self.state.forget_usage(id);
@@ -131,7 +131,7 @@ impl Entry<'_> {
     /// Closes a pool and begins to empty it of its waiters and Retired rows; `due` lists it until it is empty.
     pub(super) fn delete_pool(&mut self, id: &PoolId, etag: Option<u64>, actor: &Arc<str>) -> Result<Outcome, Refusal> {
         judge_etag(etag, self.pool(id)?.generation)?;
-        judge_operator(actor, "")?;
+        validate_actor_and_reason(actor, "")?;
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let living = index.counts.iter().sum::<u64>() - index.counts[StateKind::Retired as usize];
         if living > 0 {
@@ -179,7 +179,7 @@ impl Entry<'_> {
     pub(super) fn drop_row(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
-        self.note_row(&worker, None, StepDetail::default());
+        self.emit_row_event(&worker, None, StepDetail::default());
         self.state.remove_worker(id);
     }
 }

@@ -166,7 +166,7 @@ impl Entry<'_> {
             last_lease: None,
         };
         self.state.add_worker(worker.clone());
-        self.note_row(&worker, Some(StateKind::BORN), detail);
+        self.emit_row_event(&worker, Some(StateKind::BORN), detail);
     }
 
     /// Gives a worker the labels and annotations that its agent says it has.
@@ -180,7 +180,7 @@ impl Entry<'_> {
             self.state.change_worker(id, |worker| worker.annotations = annotations);
         }
         if !same && !self.class_fits(id, &presence.labels, Some(old)) {
-            self.note_worker(id, Note::LabelsKept);
+            self.emit_worker_note(id, Note::LabelsKept);
             return;
         }
         if !same {
@@ -189,7 +189,7 @@ impl Entry<'_> {
             self.release_unfit(&id.pool);
         }
         if annotated || !same {
-            self.note_worker(id, Note::LabelsChanged { before });
+            self.emit_worker_note(id, Note::LabelsChanged { before });
         }
     }
 
@@ -236,7 +236,7 @@ impl Entry<'_> {
         let (epoch, interrupted): (Token, bool) = (lease.epoch, lease.interrupted);
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
         if silent {
-            self.note_worker(id, Note::AgentBack { epoch, session });
+            self.emit_worker_note(id, Note::AgentBack { epoch, session });
         }
         let superseded = presence.epoch != Some(epoch) && self.state.is_inherited(epoch);
         if superseded {
@@ -253,6 +253,6 @@ impl Entry<'_> {
             }
             worker.lease_ends_at().expect("a lease has an end")
         });
-        self.note_worker(id, Note::JobInterrupted { epoch, deadline });
+        self.emit_worker_note(id, Note::JobInterrupted { epoch, deadline });
     }
 }

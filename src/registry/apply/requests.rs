@@ -93,7 +93,7 @@ impl Entry<'_> {
         if mark.not_after < self.now() {
             return Err(Refusal::RequestTooOld { request: request() });
         }
-        self.judge_window(&mark.id, mark.not_after)?;
+        self.check_request_window(&mark.id, mark.not_after)?;
         match self.judge_room(&mark.id, mark.answered_below) {
             Ok(()) => Ok(Admission::Recorded),
             Err(Refusal::TooManyOutcomes { limit }) if limit == limits::OUTCOMES_MAX as u64 && frees(command) => {
@@ -107,7 +107,7 @@ impl Entry<'_> {
     /// may be repeated: an earlier copy of it must not find the id free.
     fn reused(&mut self, mark: &RequestMark) -> Refusal {
         let row = self.state.outcome(&mark.id).expect("the caller has found the row");
-        let longer = row.lives_until < mark.not_after && self.judge_window(&mark.id, mark.not_after).is_ok();
+        let longer = row.lives_until < mark.not_after && self.check_request_window(&mark.id, mark.not_after).is_ok();
         if mark.retry && longer {
             let row = OutcomeRow { lives_until: mark.not_after, ..row.clone() };
             self.state.put_outcome(&mark.id, row);
@@ -116,7 +116,7 @@ impl Entry<'_> {
     }
 
     /// Refuses a `not_after` too far ahead.
-    pub(super) fn judge_window(&self, id: &RequestId, not_after: LogTime) -> Result<(), Refusal> {
+    pub(super) fn check_request_window(&self, id: &RequestId, not_after: LogTime) -> Result<(), Refusal> {
         let latest = self.now() + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX);
         if not_after > latest { Err(Refusal::WindowTooLong { request: id.clone(), latest }) } else { Ok(()) }
     }

@@ -21,7 +21,7 @@ use super::entry::Entry;
 impl Entry<'_> {
     /// A free worker, on its agent's word.
     pub(super) fn recheck_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::ROOTS_LEVEL)?;
+        self.require_level(limits::ROOTS_LEVEL)?;
         let id = &self.state.shared_name(id);
         let worker = self.current_worker(id, token)?;
         if !is_free(worker) {

@@ -29,7 +29,7 @@ impl Entry<'_> {
         let RunProgress { worker, run, session, stage } = progress;
         let id = &self.state.shared_name(worker);
         let worker = self.worker(id)?;
-        self.served_by(worker, *session)?;
+        self.check_session(worker, *session)?;
         let cleaning = open_run(worker, *run)?;
         let (now, not_before) = (self.now(), cleaning.not_before);
         if *stage <= cleaning.stage {
@@ -57,7 +57,7 @@ impl Entry<'_> {
                 }
             }
         });
-        self.note_worker(id, Note::RunProgressed { run: *run, stage: *stage, deadline });
+        self.emit_worker_note(id, Note::RunProgressed { run: *run, stage: *stage, deadline });
         Ok(RunStatus { worker: id.clone(), run: *run, stage: *stage, deadline })
     }
 
@@ -70,7 +70,7 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
-        self.served_by(worker, session)?;
+        self.check_session(worker, session)?;
         let digest = receipt.digest();
         if let Some(closed) = worker.closed.as_ref().filter(|closed| closed.run == run) {
             if closed.receipt != digest.first_half() {
@@ -115,7 +115,7 @@ impl Entry<'_> {
         if outdated {
             self.recheck_outdated(id);
         } else if to == StateKind::Ready {
-            self.offer_if_open(id);
+            self.offer_unless_cordoned(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
             self.count_culprit(id, open.generation, culprit);
@@ -184,14 +184,14 @@ impl Entry<'_> {
         }
         for (sibling, epoch) in busy {
             self.state.change_worker(&sibling, |worker| worker.edit_rare(|rare| rare.suspected = true));
-            self.note_worker(&sibling, Note::Suspected { epoch, by: id.clone() });
+            self.emit_worker_note(&sibling, Note::Suspected { epoch, by: id.clone() });
         }
     }
 
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.shared_name(id);
         let cleaning = open_run(self.worker(id)?, run)?;
-        self.judge_due(cleaning.deadline)?;
+        self.check_due(cleaning.deadline)?;
         self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::silent(Verdict::TimedOut));
         Ok(self.moved(id))
     }

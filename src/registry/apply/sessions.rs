@@ -111,7 +111,7 @@ impl Entry<'_> {
             StateKind::Busy => {
                 let epoch = worker.token;
                 self.state.change_worker(id, |worker| worker.session = None);
-                self.note_worker(id, Note::AgentSilent { epoch });
+                self.emit_worker_note(id, Note::AgentSilent { epoch });
             }
             StateKind::Maintenance => {
                 let lost_at = self.now() + self.spec(id).retention.lost;
