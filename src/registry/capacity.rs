@@ -1,6 +1,6 @@
-//! The size of a pool, for `pool stats`: what each team has and had, how many workers are missing, and which hosts could go.
+//! Computes capacity statistics for `pool stats`: each team's usage, the number of missing workers and the idle hosts.
 //!
-//! A signal for people and autoscalers. Never here: starting or stopping hosts.
+//! These are signals for operators and autoscalers. The registry never starts or stops hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,39 +15,40 @@ use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::worker::StateKind;
 
-/// A pool is large enough if all who wait would begin within this time.
+/// The target wait time. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
-/// Workers of a class that are asked when they had their last job: so many from each end of the order of choice.
+/// The number of free workers to sample from each end of a class's order when looking for a host's last job.
 const WORKERS_ASKED: usize = 64;
 
-/// What a team has, wants and had.
+/// A team's current leases, waiting jobs and past usage in a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TeamFigures {
-    /// Workers that it has.
+    /// The number of workers that the team holds.
     pub has: u64,
-    /// Those of them whose jobs make way.
+    /// The number of the team's workers that run preemptible jobs.
     pub yielding: u64,
-    /// Its jobs that wait.
+    /// The number of the team's waiting jobs.
     pub waiting: u64,
-    /// When the oldest of them came.
+    /// The time at which the team's oldest waiting job was queued.
     pub waits_since: Option<LogTime>,
-    /// Its leases that have ended.
+    /// The totals of the team's ended leases.
     pub had: Usage,
 }
 
-/// A host without a job.
+/// A host on which no job of the pool is running.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdleHost {
-    /// When its last job ended, or it joined.
+    /// The time at which the host's last job ended, or at which it joined.
     pub since: LogTime,
-    /// Its name.
+    /// The host's name.
     pub host: Arc<str>,
-    /// Its workers in this pool.
+    /// The number of the host's free workers in this pool.
     pub workers: u64,
 }
 
 impl State {
-    /// What the teams of a pool have and had. Without `share_by` there is one, with the empty name.
+    /// Returns the current and past usage of each team in a pool. Without `share_by`, there is a single team with an
+    /// empty name.
     pub fn teams_of(&self, pool: &PoolId) -> BTreeMap<Team, TeamFigures> {
         let is_by_team = self.pools.get(pool).is_some_and(|pool| pool.spec.placement.sharing.share_by.is_some());
         let mut teams: BTreeMap<_, TeamFigures> = BTreeMap::new();
@@ -69,7 +70,7 @@ impl State {
         teams
     }
 
-    /// The hosts whose workers in service are all free and wanted by nobody, the longest idle first.
+    /// Returns the hosts whose in-service workers are all free and match no waiter, with the longest idle first.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let (mut idle, mut needed) = (BTreeMap::<_, IdleHost>::new(), BTreeSet::new());
@@ -94,7 +95,7 @@ impl State {
 }
 
 impl Outlook {
-    /// Adds who waits to the figures of teams.
+    /// Adds the waiting jobs in `queue` to the statistics of their teams.
     pub fn count_waiting(&self, queue: &[Wanting], teams: &mut BTreeMap<Team, TeamFigures>) {
         for (waiter, _) in queue {
             let team = teams.entry(self.sharing.team(&waiter.job_labels)).or_default();
@@ -103,8 +104,9 @@ impl Outlook {
         }
     }
 
-    /// With how many more workers all who wait would begin within [`WAIT_ACCEPTED`], by selector, the pickiest first. Jobs that make
-    /// way, are held back or want one very worker do not count: more workers would not help them.
+    /// Estimates, for each selector, how many more workers would let all waiting jobs start within [`WAIT_ACCEPTED`].
+    /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
+    /// worker are not counted.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
         let mut demand: BTreeMap<_, Demand> = BTreeMap::new();
         for ((party, key), line) in self.lines(queue).0 {
@@ -118,14 +120,15 @@ impl Outlook {
         demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
         let mut short: Vec<u64> = Vec::new();
         for (fitting, _, own) in &demand {
-            // Pickier jobs take some of these workers, and what is added for them serves here as well.
+            // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
+            // selector too.
             let (mut wanted, mut added) = (*own, 0);
             for ((pickier, _, theirs), for_them) in demand.iter().zip(&short) {
                 if !pickier.classes.is_empty() && pickier.classes.is_subset(&fitting.classes) {
                     (wanted, added) = (wanted.plus(*theirs), added + for_them);
                 }
             }
-            // While it is not known how long jobs take, each needs a worker.
+            // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let at_once = self.yielding(fitting) + fitting.workers[StateKind::Available as usize] + added;
             let (waiting, workers) = (wanted.workers.saturating_sub(at_once), coming(&fitting.workers) + added);

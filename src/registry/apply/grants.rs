@@ -1,15 +1,17 @@
-//! Grants: who gets which worker.
+//! Chooses workers for acquires and grants them.
 //!
-//! The choice is made here, from the order of the free workers of each class that fits, and never by looking through
-//! workers or waiters. A freed worker asks only the heads of the queues that its class fits. Shared pools have another order of
-//! waiters: see `turns.rs`.
+//! The choice uses the ordered set of free workers in each matching label class, and never scans all workers or
+//! waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
+//! waiters differently; see `turns.rs`.
 //!
-//! An acquire of several workers reserves matching ones while it is first in the queue. They are released when it ends, or when
-//! the pool cannot fill it: fewer than it wants are free, in use or being cleaned.
+//! An acquire for several workers reserves matching workers while it is first in the queue. The reservations are
+//! released when the acquire ends, or when the pool cannot satisfy it because too few workers are free, leased or being
+//! cleaned.
 //!
-//! Invariants
-//! * At most [`GRANTS_PER_ENTRY_MAX`](crate::limits::GRANTS_PER_ENTRY_MAX) workers are granted to waiters per entry; the rest
-//!   is pending in the pool, and new acquires queue behind it.
+//! # Invariants
+//!
+//! * One log entry grants at most [`GRANTS_PER_ENTRY_MAX`](crate::limits::GRANTS_PER_ENTRY_MAX) workers to waiters. The
+//!   remaining grants are marked as pending in the pool, and new acquires queue behind them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,10 +37,10 @@ use crate::worker::{Offer, StateKind, Step, WorkerState};
 use super::acquire::WaiterEnding;
 use super::entry::{Entry, StepDetail};
 
-/// Whether who asks makes way, and its place.
+/// Whether the requesting job is preemptible, and its position in the queue.
 type Asker = (bool, Place);
 
-/// Who gets a worker, and how.
+/// The job and client to which a worker is granted, with the terms of the lease.
 pub(super) struct Holder {
     pub(super) job: JobId,
     pub(super) job_labels: Arc<Labels>,
@@ -46,12 +48,14 @@ pub(super) struct Holder {
     pub(super) secret: SecretHash,
     pub(super) ttl: Millis,
     pub(super) request: Option<RequestId>,
-    /// It answers the caller itself; a waiter's grant must be claimed first.
+    /// Whether the grant is the direct response to the acquire. A grant to a waiter must be claimed by a renewal
+    /// instead.
     pub(super) immediate: bool,
 }
 
 impl Entry<'_> {
-    /// The free workers that fit and go first, for an acquire at this place; none where there are fewer than it wants.
+    /// Picks the best `count` free workers that match an acquire at this queue position. Returns `None` if there are
+    /// too few.
     pub(super) fn choose(
         &mut self,
         acquire: &AcquireWorker,
@@ -74,7 +78,7 @@ impl Entry<'_> {
         self.state.free_in(pool, classes.iter(), place, count as usize)
     }
 
-    /// Available → Busy.
+    /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
     pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
         self.state.workers.turn_to(id);
         let spec = self.spec(id);
@@ -112,8 +116,8 @@ impl Entry<'_> {
         epoch
     }
 
-    /// Lends a worker that has become Available to the first waiter that it fits. One that wants several has it kept until
-    /// there are enough.
+    /// Grants a newly Available worker to the first matching waiter. If that waiter wants several workers, the worker
+    /// stays reserved until there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
         if self.state.index.shares.contains_key(&id.pool) {
             return self.serve_in_turn(id);
@@ -123,7 +127,7 @@ impl Entry<'_> {
             if count > 1 {
                 let waiter = self.state.waiters.get(&place.1).expect("queues list only waiters that exist");
                 if self.state.free_for(&id.pool, &(waiter.key.clone(), count), place).is_some() {
-                    // Once it has its workers, others may have what else was kept for it.
+                    // Once this waiter has its workers, any surplus reservations can go to other waiters.
                     self.serve_pool(&id.pool);
                 }
                 return;
@@ -138,7 +142,7 @@ impl Entry<'_> {
         }
     }
 
-    /// The first of the waiters that a worker fits.
+    /// Returns the queue position of the first waiter that matches the worker.
     fn first_for(&self, id: &WorkerId) -> Option<Place> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
@@ -152,8 +156,8 @@ impl Entry<'_> {
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
-    /// Grants a waiter as many workers as it wants. False: its job's key has been blocked meanwhile, and it ends without; that
-    /// counts among the entry's grants, so that its work stays bounded.
+    /// Grants `workers` to a waiter. Returns `false` if the waiter was ended instead because its job key has been
+    /// blocked. Both cases count against the entry's grant budget, which keeps the work per entry bounded.
     pub(super) fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId, turn: Option<Turn>) -> bool {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
@@ -195,15 +199,15 @@ impl Entry<'_> {
         true
     }
 
-    /// An acquire of several workers waits no more: what was kept for it goes to the others.
+    /// Offers reserved workers to other waiters after a multi-worker acquire has stopped waiting.
     pub(super) fn release_kept(&mut self, pool: &PoolId) {
         if self.state.has_kept(pool) {
             self.serve_pool(pool);
         }
     }
 
-    /// A worker is out of use. An acquire that wants one more than are left keeps none any longer: they go to the others in the
-    /// next entry, since this one may take further workers out of use.
+    /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because this worker left
+    /// service. The workers are granted in the next entry, since this entry may take more workers out of service.
     pub(super) fn release_in_vain(&mut self, id: &WorkerId) {
         if self.state.counts.len() == 0 || !self.state.has_kept(&id.pool) {
             return;
@@ -216,7 +220,8 @@ impl Entry<'_> {
         }
     }
 
-    /// The same where a worker of the pool has other labels, and so may fit fewer acquires.
+    /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because a worker's labels
+    /// changed.
     pub(super) fn release_unfit(&mut self, pool: &PoolId) {
         if self.state.counts.len() == 0 || !self.state.has_kept(pool) {
             return;
@@ -227,7 +232,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Grants what an earlier entry could not.
+    /// Makes the pending grants that did not fit into an earlier entry.
     pub(super) fn grant_owed(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         if !self.pool(pool)?.grants_pending {
             return Err(Refusal::NothingOwed);
@@ -236,7 +241,8 @@ impl Entry<'_> {
         Ok(Outcome::GrantsMade { granted, more })
     }
 
-    /// Grants the waiters of a pool what is free, in their order: how many, and whether this entry could not grant all.
+    /// Grants a pool's free workers to its waiters in order. Returns the number of waiters served, and whether grants
+    /// remain pending.
     pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let is_shared = self.state.index.shares.contains_key(pool);
         let (granted, more) = if is_shared { self.serve_all_in_turn(pool) } else { self.serve_by_place(pool) };
@@ -268,40 +274,42 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// How many workers a waiter wants.
+    /// Returns the number of workers that a waiter wants.
     pub(crate) fn count_of(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
     }
 
-    /// Whether workers are free in a pool in which somebody waits. Then they fit nobody who waits, or are kept.
+    /// Returns `true` if the pool has both free workers and waiters, which means that the workers are reserved or match
+    /// no waiter.
     pub(super) fn has_kept(&self, pool: &PoolId) -> bool {
         let index = self.index.pools.get(pool);
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
-    /// Whether who has this place goes first to the free workers of a class. A waiter is before it only where that, or one
-    /// before that, wants several workers and has not enough yet.
+    /// Returns `true` if the requester has priority for the free workers of `class`. Free workers can only have an
+    /// earlier waiter if some multi-worker acquire is still collecting workers.
     fn goes_first(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Asker) -> bool {
         if self.counts.len() == 0 {
             return true;
         }
-        // The first that is found will do: who asks now is behind most who wait.
+        // Stop at the first earlier waiter, since a new acquire is usually behind most waiters.
         let mut keys = index.classes.get(&class).into_iter().flat_map(|class| &class.wait_keys);
         let Some(share) = self.index.shares.get(pool) else {
             return keys.all(|key| index.first_in_turn(key).is_none_or(|first| first >= place));
         };
-        // It queues behind them, and is served in the same entry if its turn is earlier.
+        // In a shared pool the acquire queues behind any eligible waiter, and is served in the same entry if its turn
+        // comes first.
         keys.all(|key| !(share.is_open(index, key, false) || (makes_way && share.is_open(index, key, true))))
     }
 
-    /// Whether one worker is free, fits, and is kept for nobody who goes first.
+    /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier waiter.
     fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Asker) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
         free && self.goes_first((&id.pool, index), worker.class, place)
     }
 
-    /// The first free workers of these classes, as many as are wanted; none where there are fewer for this place.
+    /// Returns the best `count` free workers of these classes, or `None` if too few are available to this requester.
     fn free_in<'a>(
         &self,
         pool: &PoolId,
@@ -319,7 +327,7 @@ impl State {
         )
     }
 
-    /// The free workers for the first waiter of a queue of a pool that is not shared, as many as it wants.
+    /// Returns the free workers for the first waiter of a queue in an unshared pool, or `None` if there are too few.
     pub(crate) fn free_for(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
         let (((name, selector), count), place) = (key, (false, place));
         if let Some(name) = name {
@@ -331,7 +339,7 @@ impl State {
     }
 }
 
-/// The first free workers of these classes, as many as are wanted; none where there are fewer.
+/// Returns the best `count` free workers of these classes, or `None` if there are too few.
 pub(super) fn first_free<'a>(
     pool: &PoolId,
     index: &PoolIndex,
@@ -347,7 +355,7 @@ pub(super) fn first_free<'a>(
         return None;
     }
     if first.len() > count {
-        // Each class may have brought as many.
+        // Each class may have contributed up to `count` candidates.
         first.select_nth_unstable(count);
         first.truncate(count);
     }

@@ -1,6 +1,5 @@
-//! Jobs: noted when they end, described, stopped, visited.
-//!
-//! Never here: whether the caller may; the server decides that.
+//! Records ended jobs, and applies the commands that describe, stop and visit jobs. The server authorizes these
+//! commands before it proposes them.
 
 use std::sync::Arc;
 
@@ -20,7 +19,8 @@ use super::entry::{Entry, validate_actor_and_reason};
 use super::leases::{LeaseEnding, superseded};
 
 impl Entry<'_> {
-    /// The row of the job whose lease is about to end. None for a grant that was cancelled before anybody had it.
+    /// Builds the history row for the job whose lease is about to end. Returns `None` if the grant was cancelled before
+    /// any client used it, or if the cluster's feature level has no job history.
     pub(super) fn ended_job(&self, id: &WorkerId, cause: Cause, ending: &LeaseEnding) -> Option<EndedJob> {
         if self.state.feature_level() < limits::JOBS_LEVEL || (cause == Cause::Returned && ending.outcome.is_none()) {
             return None;
@@ -62,7 +62,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
         let lease = lease.ok_or_else(|| superseded(worker, epoch, secret))?;
-        // Rights, caches and the return go by these.
+        // These labels cannot change, because permissions, caches and the return depend on them.
         let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
         let mut labels = Labels::clone(&lease.job_labels);
         labels.extend(more.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
@@ -107,7 +107,8 @@ impl Entry<'_> {
         self.worker(id)?;
         let mut visits = self.state.visits(id).to_vec();
         if visits.len() >= limits::VISITS_PER_WORKER_MAX {
-            // Whoever only reads asks again and goes on; a shell would end.
+            // Evict expired visits first, then read-only ones: a reader can ask again and continue, but a shell would
+            // be closed.
             let now = self.now();
             let least = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
             visits.remove(least.unwrap_or(0));

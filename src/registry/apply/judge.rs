@@ -1,12 +1,13 @@
-//! Judges a receipt: whether a worker is clean and healthy.
+//! Evaluates a cleaning receipt to decide whether a worker is clean and healthy.
 //!
-//! A receipt is clean when every step of the frozen plan that was the run's to do is in it with its post-condition observed;
-//! it is healthy when every probe that is not suspended passed and every measure keeps to the frozen thresholds (see
-//! [`crate::health`] for those that it missed before). A cut plan asks only for its stop steps.
+//! A receipt is clean if it reports an observed post-condition for every step that the run's frozen plan required. It
+//! is healthy if every probe that is not suspended passed and every measurement meets the frozen thresholds. See
+//! [`crate::health`] for thresholds that the worker missed earlier. A stop-only run needs only its stop steps.
 //!
-//! Invariants
-//! * What is missing counts as failed.
-//! * What is judged clean missed no threshold.
+//! # Invariants
+//!
+//! * A missing step, probe or measurement counts as failed.
+//! * A worker with the verdict `Clean` missed no threshold.
 
 use std::borrow::Cow;
 
@@ -18,41 +19,41 @@ use crate::pool::PoolSpec;
 use crate::row::encode;
 use crate::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
 
-/// What is said of a receipt.
+/// The result of evaluating a receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Judgement {
     pub(super) verdict: Verdict,
-    /// What was seen of that which decided it.
+    /// The evidence from the step, probe or measurement that decided the verdict.
     pub(super) evidence: Option<Evidence>,
-    /// The probe or step that decided it.
+    /// The probe or step that caused the failure, if any.
     pub(super) culprit: Option<Culprit>,
-    /// The measures that must pass their thresholds by the margin from now on.
+    /// The measurements that must clear their thresholds by the recovery margin from now on.
     pub(super) missed: MissedThresholds,
 }
 
-/// What a receipt is judged by.
+/// The settings and run details against which a receipt is evaluated.
 #[derive(Clone, Copy)]
 pub(super) struct Criteria<'a> {
-    /// The frozen settings.
+    /// The pool settings that were frozen when the run was assigned.
     pub(super) spec: &'a PoolSpec,
-    /// Their generation.
+    /// The generation of the frozen settings.
     pub(super) generation: u64,
-    /// Why only stop steps are asked for, if only they are.
+    /// The reason why the run is limited to its stop steps, if it is.
     pub(super) stop_only: Option<StopOnly>,
-    /// The run's attempt.
+    /// The run's attempt number, starting at 1.
     pub(super) attempt: u32,
-    /// Why the worker is cleaned.
+    /// The reason why the worker is being cleaned.
     pub(super) cause: Cause,
-    /// The circuit breakers of the pool as they are now.
+    /// The pool's current circuit breakers.
     pub(super) breakers: &'a Breakers,
-    /// What the worker missed before.
+    /// The thresholds that the worker missed in earlier runs.
     pub(super) missed: MissedThresholds,
 }
 
-/// Judges a receipt.
+/// Evaluates a receipt against `criteria` and returns the verdict with its evidence.
 pub(super) fn judge(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Judgement {
     let good = |verdict| Judgement { verdict, evidence: None, culprit: None, missed: criteria.missed };
-    // Measures of what is not clean say nothing of the worker as the next job would find it.
+    // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
     if let Some(unclean) = unfinished_step(receipt, criteria) {
         return unclean;
     }
@@ -64,7 +65,7 @@ pub(super) fn judge(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Judgem
     Judgement { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
-/// The first step that the run had to do and that was not observed.
+/// Returns a failing result for the first required step whose post-condition was not observed, or `None` if all were.
 fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
@@ -73,14 +74,14 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
     let cut = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
     let asked =
         criteria.spec.plan.steps.iter().filter(|step| step.is_for(criteria.attempt, criteria.cause) && !cut(step));
-    // Then it is enough that each is there, and most receipts have them in the order of the plan.
+    // Fast path: if no step failed, each only has to be present, and most receipts list them in plan order.
     let all_good = !receipt.steps.iter().any(is_bad);
     let mut next = receipt.steps.iter();
     for step in asked {
         if all_good && next.next().is_some_and(|seen| *seen.name == *step.name) {
             continue;
         }
-        // Named twice, the worse word counts.
+        // If the receipt lists a step twice, the worse result counts.
         let mut named = receipt.steps.iter().filter(|seen| *seen.name == *step.name);
         let first = named.clone().next();
         let seen = named.find(|seen| is_bad(seen)).or(first);
@@ -94,12 +95,13 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
     None
 }
 
-/// Whether a step's post-condition was not observed. An observation that something is left contradicts itself.
+/// Returns `true` if a step's post-condition was not observed, or if the step reports leftovers despite the
+/// observation.
 fn is_bad(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
-/// The first probe of the plan that did not pass, if one did not. Those that are suspended are not asked about.
+/// Returns a failing result for the first probe of the plan that did not pass, ignoring suspended probes.
 fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
     let mut judged = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     judged.find_map(|probe| {
@@ -120,7 +122,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Jud
     })
 }
 
-/// What a step leaves behind when its post-condition was not observed.
+/// Returns the maintenance reason for a step whose post-condition was not observed.
 fn unclean(step: &PlanStep) -> MaintenanceReason {
     match &step.kind {
         StepKind::Stop | StepKind::Strays => MaintenanceReason::LeftoverProcesses,
@@ -136,7 +138,7 @@ fn unclean(step: &PlanStep) -> MaintenanceReason {
     }
 }
 
-/// The judgement of a worker that misses a threshold.
+/// Builds the result for a worker that missed a health threshold.
 fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Judgement {
     let verdict = if miss.unmeasured {
         Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "measures".into() })
@@ -146,11 +148,11 @@ fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Judgement {
     Judgement { verdict, evidence: Some(Evidence::new(miss.words)), culprit: None, missed: criteria.missed }
 }
 
-/// The bytes of a receipt as it may enter the state: with its texts cut to their bounds.
+/// Returns the receipt's bytes for storage, with each evidence text truncated to the size limit.
 pub(super) fn bounded(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
     let whole = receipt.bytes();
     if whole.len() < limits::EVIDENCE_BYTES_MAX {
-        // So is each of its texts.
+        // The whole receipt is below the limit, so each of its texts is too.
         return whole.into();
     }
     let mut receipt = receipt.decode();
@@ -200,7 +202,7 @@ mod tests {
 
     const NOTHING: &Breakers = &Breakers::new();
 
-    /// What a first run after a return is judged by.
+    /// Returns the criteria for the first cleaning run after a return.
     fn criteria(spec: &PoolSpec) -> Criteria<'_> {
         let (stop_only, cause, missed) = (None, Cause::Returned, MissedThresholds::default());
         Criteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NOTHING, missed }

@@ -1,11 +1,13 @@
-//! The life of a lease after its grant: renewed, returned, ended.
+//! Applies the commands that renew, return and end leases.
 //!
-//! The holder ends it, or an operator, or the clock: `due` finds what has expired, and the leader proposes its end. What ends the
-//! job is the cleaning run that follows.
+//! A lease is ended by its holder, by an operator or by its deadline. For deadlines, `due` finds the expired leases and
+//! the leader proposes their end. The job itself is stopped by the cleaning run that follows.
 //!
-//! Invariants
-//! * Whatever ends a lease, the worker goes to Cleaning; a later call with it is refused with what superseded it.
-//! * No renewal passes `lease.max` or a drain's deadline, nor moves a deadline back.
+//! # Invariants
+//!
+//! * However a lease ends, its worker moves to Cleaning. A later request for that lease is refused and told what
+//!   superseded it.
+//! * A renewal never extends a lease past `lease.max` or a drain's deadline, and never shortens it.
 
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
@@ -20,7 +22,7 @@ use crate::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerState};
 use super::cleaning::ReturnStart;
 use super::entry::Entry;
 
-/// How a lease ends, beside the cause.
+/// The job's result and the operator details that accompany the end of a lease.
 #[derive(Default)]
 pub(super) struct LeaseEnding {
     pub(super) outcome: Option<JobOutcome>,
@@ -49,7 +51,7 @@ impl Entry<'_> {
         let ttl = self.state.ttl_for(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
         let drain_at = worker.drain.as_ref().map(|drain| drain.deadline);
         let wanted = (self.now() + ttl).min(lease.ends_by);
-        // Never back: an earlier answer has promised the holder this deadline.
+        // Never move the deadline back, because an earlier response promised it to the holder.
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
         let (claims, agent_silent) = (!lease.claimed, worker.session.is_none());
         let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
@@ -97,7 +99,7 @@ impl Entry<'_> {
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
-    /// The clock ends a lease: expired, or drained where a drain's deadline cut it.
+    /// Ends a lease that has expired or reached its drain deadline.
     pub(super) fn end_due_lease(&mut self, id: &WorkerId, epoch: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.shared_name(id);
         let worker = self.current_worker(id, epoch)?;
@@ -111,7 +113,8 @@ impl Entry<'_> {
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
-    /// Busy → Cleaning, and on to Lost where no session serves the worker. Returns the return.
+    /// Ends a worker's lease and moves it to Cleaning, and on to Lost if it has no session. Returns the ID of the new
+    /// return.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
         let (now, ended_job) = (self.now(), self.ended_job(id, cause, &end));
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -120,7 +123,7 @@ impl Entry<'_> {
         let acquired_as = self.state.acquired_as(lease);
         let (labels, request) = (lease.job_labels.clone(), lease.request.as_ref());
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
-        // A job that was told to end has not failed on this worker.
+        // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
         self.count_lease(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
         self.release_request(unclaimed.as_ref());
@@ -147,7 +150,8 @@ impl Entry<'_> {
         return_id
     }
 
-    /// A request's grant is renewed for the first time or over: its row lives on only for a while.
+    /// Schedules the expiry of an acquire's recorded outcome, once its lease has been renewed for the first time or has
+    /// ended.
     fn release_request(&mut self, request: Option<&crate::id::RequestId>) {
         let Some(request) = request else { return };
         let until = self.now() + limits::REQUEST_LINGER;
@@ -159,7 +163,7 @@ impl Entry<'_> {
     }
 }
 
-/// What superseded a lease that is presented.
+/// Builds the refusal for an outdated lease, which tells the caller what superseded it.
 pub(super) fn superseded(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
     let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
     if let Some(last) = worker.last_lease.as_ref().filter(|last| last.epoch == epoch && last.secret == *secret) {

@@ -1,10 +1,13 @@
-//! Preemption: jobs that match the pool's `make_way` are asked to end when others have waited for their workers.
+//! Preempts jobs that match the pool's `make_way` selector when other jobs have waited for their workers.
 //!
-//! To be asked is a drain without a cordon: no renewal passes the deadline that was granted, and the next one tells the holder. The
-//! newest lease goes first, since it loses the least work. The worker then serves whoever is first in turn.
+//! Preemption is a drain without a cordon: no renewal extends the deadline already granted, and the next renewal tells
+//! the holder. The newest lease is preempted first, since it loses the least work. Its worker then goes to whichever
+//! waiter is first in turn.
 //!
-//! Invariants
-//! * No waiter has more workers on their way than it wants, and none is asked for that a limit would keep from it.
+//! # Invariants
+//!
+//! * No more workers are preempted for a waiter than it wants, and none are preempted for a waiter that a limit holds
+//!   back.
 
 use crate::event::Note;
 use crate::id::{PoolId, Token, WaiterId, WorkerId};
@@ -19,7 +22,7 @@ use crate::worker::{AuditInfo, Drain, StateKind, Then};
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Asks for as many waiters as one command may; `due` lists the pool again for the rest.
+    /// Preempts jobs for as many waiters as one command may handle. `due` lists the pool again if more remain.
     pub(super) fn ask_to_make_way(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         self.require_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
@@ -49,11 +52,11 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// The waiter for which jobs are to be asked next, and their workers.
+    /// Returns the next waiter for which jobs should be preempted, with the workers of those jobs.
     pub(crate) fn next_to_ask(&self, pool: &PoolId) -> Option<(WaiterId, Vec<WorkerId>)> {
         let share = self.index.shares.get(pool).filter(|share| !share.yielding.is_empty())?;
         let came_by = self.group().due_until()?.0.checked_sub(limits::MAKE_WAY_AFTER.0).map(crate::time::LogTime)?;
-        // Free workers are about to be granted.
+        // Do not preempt while free workers are about to be granted.
         if self.index.pending_grants.contains(pool) {
             return None;
         }
@@ -78,14 +81,15 @@ impl State {
             });
             return worker.map(|worker| worker.id.clone()).into_iter().collect();
         }
-        // What is free is kept for an acquire of several: for this one, or for one that goes first.
+        // Free workers are already reserved for a multi-worker acquire, either this one or an earlier one.
         let free = if key.1 > 1 { index.fitting(queue)[StateKind::Available as usize] } else { 0 };
         let count = usize::try_from(u64::from(key.1).saturating_sub(free)).unwrap_or(0).max(1);
         let names = share.to_ask(queue, count).into_iter();
         names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()
     }
 
-    /// A worker, and the others that were granted with it to one acquire: such a job is of no use with a part of them.
+    /// Returns the worker and all others that were granted to the same acquire, since such a job cannot run on only
+    /// some of them.
     fn whole_job(&self, id: &WorkerId) -> Vec<WorkerId> {
         let grant =
             |id: &WorkerId| self.workers.get(id)?.lease().map(|lease| (lease.granted, lease.secret, &lease.job));

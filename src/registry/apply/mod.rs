@@ -1,17 +1,18 @@
-//! `apply`: changes a state by one entry of the log. Beside it only `apply_membership` does, for entries of Raft's own, and
-//! `renew`, before a new cluster's first entry.
+//! Applies log entries to the state.
 //!
-//! An entry first moves log time, then does its commands in order, each whole or not at all. Commands are judged before anything
-//! is touched; what follows a judgment cannot fail. One file per area; each is an `impl Entry` whose command methods return
-//! `Result<Outcome, Refusal>`.
+//! Only two other functions change a state: `apply_membership` for Raft's membership entries, and `renew` before a new
+//! cluster's first entry.
 //!
-//! Invariants
-//! * A refused command leaves every table as it was.
-//! * A worker's state changes only through `Entry::step`, and so only as `worker::next` allows.
-//! * What is done differently than in an earlier release depends on the state's feature level, never on the build: replicas of
-//!   both releases apply the same log.
+//! An entry first advances log time and then executes its commands in order, each atomically. A command is validated
+//! before anything is changed, and nothing after the validation can fail. Each submodule adds the command methods of
+//! one area to `Entry`. None of this code may use a clock, randomness or IO.
 //!
-//! Never here: a clock, randomness, IO.
+//! # Invariants
+//!
+//! * A refused command leaves every table unchanged.
+//! * A worker's state changes only through `Entry::step`, and therefore only as `worker::next` allows.
+//! * Behavior that differs from an earlier release depends on the state's feature level and never on the build, because
+//!   replicas of both releases apply the same log.
 
 mod accounts;
 mod acquire;
@@ -57,25 +58,28 @@ pub use digests::apply_membership;
 use entry::Entry;
 pub use new_cluster::{ClockBehind, NewCluster, renew};
 
-/// What an entry did.
+/// The results and events of applying one log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Applied {
-    /// One per request, in their order.
+    /// The result of each request, in request order.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// Requests, by position, that were answered from the record: the revision of the first answer.
+    /// The retries that were answered from a recorded outcome, as a map from request position to the revision of the
+    /// original response.
     pub repeated: BTreeMap<u32, Revision>,
-    /// In their order; an event's ordinal is its position.
+    /// The events that the entry emitted, in order. An event's ordinal is its index.
     pub events: Vec<Event>,
-    /// One per request: how many events there were after it.
+    /// For each request, the total number of events emitted once that request had been applied.
     pub ends: Vec<u32>,
-    /// This entry is a digest mark: report `state.digest()` as it is now.
+    /// Whether this entry is a digest mark, in which case the replica must report `state.digest()` before it applies
+    /// another entry.
     pub mark: bool,
 }
 
-/// Applies one entry. `term` is the term of the log entry; a frame's stamp made in another term is ignored.
+/// Applies one log entry to `state`. `term` is the entry's Raft term; the frame's timestamp is ignored if it was made
+/// in another term.
 ///
 /// # Panics
-/// Where an invariant of the state is broken: the replica must stop rather than diverge.
+/// Panics if an invariant of the state is broken, because the replica must stop rather than diverge.
 pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) -> Applied {
     assert!(revision > state.revision, "entries are applied in the order of the log, each once");
     let before = state.log_time();
@@ -98,8 +102,8 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     Applied { results, repeated, events, ends, mark }
 }
 
-/// Moves log time, and begins the grace after an election or a gap. While replicas disagree no lease can be renewed and no run
-/// reported, so log time stands still, as it does without a quorum.
+/// Advances log time, and starts a grace period after an election or a gap. While replicas disagree, no lease can be
+/// renewed and no run reported, so log time is frozen, as it is without a quorum.
 fn advance(state: &mut State, term: u64, frame: &Frame) {
     let group = state.edit_group();
     if frame.term == term {
@@ -116,7 +120,7 @@ fn advance(state: &mut State, term: u64, frame: &Frame) {
 }
 
 impl Entry<'_> {
-    /// Does one command.
+    /// Dispatches one command to its handler.
     fn execute(&mut self, command: &Command, mark: Option<&RequestMark>) -> Result<Outcome, Refusal> {
         match command {
             Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap),

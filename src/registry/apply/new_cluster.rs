@@ -1,20 +1,21 @@
-//! Renewal of a state: a new cluster of one replica goes on from the state of one that is gone.
+//! Converts the state of a lost cluster into the initial state of a new single-replica cluster.
 //!
-//! The state is behind: it comes from a backup, or from a replica that lacks what the lost ones acknowledged. What the cluster
-//! before has done since is unknown here.
+//! The state may be out of date: it comes from a backup, or from a replica that lacks writes that the lost replicas
+//! acknowledged. Whatever the old cluster did after that point is unknown.
 //!
-//! | part of the state | becomes |
+//! | Part of the state | Result |
 //! |---|---|
-//! | tokens, revisions, terms, etags | higher than any that can have been used since |
-//! | log time | later than the window of any request that was sent before |
-//! | deadlines | as far ahead as they were |
-//! | leases | kept until the worker's agent says whether they are still the newest (`presence.rs`) |
-//! | other workers | Lost, and so cleaned before they are offered |
-//! | sessions, waiters, remembered answers, events, digest marks | gone |
+//! | tokens, revisions, terms, etags | raised above any value that the old cluster can have used |
+//! | log time | advanced past the window of any earlier request |
+//! | deadlines | shifted to keep their remaining time |
+//! | leases | kept until the worker's agent reports whether they are still current (`presence.rs`) |
+//! | other workers | Lost, and therefore cleaned before they are offered |
+//! | sessions, waiters, recorded outcomes, events, digest marks | deleted |
 //!
-//! Invariants
-//! * No token, revision, term or etag is used twice, also where one state is renewed twice.
-//! * No worker is Available or Ready: only a cleaning run of the new cluster leads there.
+//! # Invariants
+//!
+//! * No token, revision, term or etag is used twice, even if the same state is restored twice.
+//! * No worker is Available or Ready until the new cluster has cleaned it.
 
 use crate::account::Account;
 use crate::id::{
@@ -28,34 +29,36 @@ use crate::worker::{Worker, WorkerState};
 
 use super::entry::Entry;
 
-/// The cluster that goes on from a state.
+/// The parameters of a new cluster that continues from a restored state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCluster {
-    /// Its id, which no other cluster has had.
+    /// The new cluster's ID, which must never have been used before.
     pub id: ClusterId,
-    /// Its only replica.
+    /// The new cluster's only replica.
     pub replica: ReplicaId,
-    /// The last log entry that the cluster before is known to have had. The state may be below it, since Raft has entries of its
-    /// own.
+    /// The last log entry that the old cluster is known to have had. The state's revision may be lower, since Raft
+    /// writes entries of its own.
     pub revision: Revision,
-    /// The newest term that it is known to have had.
+    /// The highest term that the old cluster is known to have had.
     pub term: u64,
-    /// The wall clock now, in milliseconds since 1970.
+    /// The current wall-clock time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
-/// The wall clock is behind the state's newest entry, so that the time since then is unknown.
+/// The error returned when the wall clock is behind the state's newest entry, so that the time elapsed since then is
+/// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the clock is {by} behind the newest entry of the state")]
 pub struct ClockBehind {
-    /// How far.
+    /// The amount by which the clock is behind.
     pub by: Millis,
 }
 
-/// Makes a state that of a new cluster. Its revision, and the term of its group, are then those that the cluster's log begins after.
+/// Converts `state` into the initial state of a new cluster. The new cluster's log begins after the resulting revision
+/// and term.
 ///
 /// # Errors
-/// [`ClockBehind`]; the state is then as it was.
+/// Returns [`ClockBehind`] and leaves the state unchanged if the wall clock is behind the state's newest entry.
 pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     let newest = state.group().wall_ms;
     let Some(since) = new.wall_ms.checked_sub(newest) else {
@@ -67,7 +70,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     forget_requests(state);
     let (revision, term) = (state.revision, state.group().term);
     let mut entry = Entry::new(state, revision, term, new.wall_ms, 0);
-    // It is there already where the cluster before was upgraded.
+    // Ignore the refusal if the old cluster already had this feature level.
     drop(entry.raise_feature_level(limits::FEATURE_LEVEL));
     entry.postpone_deadlines(later);
     entry.end_all_sessions();
@@ -77,7 +80,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     Ok(())
 }
 
-/// Raises the counters, and notes where the new cluster begins.
+/// Raises the revision, term, log time and token counter, and records where the new cluster begins.
 fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     let raised = |from: u64, by: u64, per_millisecond: u64| {
         from.saturating_add(by).saturating_add(since.saturating_mul(per_millisecond))
@@ -93,7 +96,7 @@ fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     group.term = raised(group.term.max(new.term), limits::RESTORED_TERMS, 1);
     let tokens_per_millisecond = 1 << limits::TOKENS_PER_MILLISECOND_BITS;
     group.next_token = raised(group.next_token, limits::RESTORED_TOKENS, tokens_per_millisecond);
-    // The other replicas, with which this one may have disagreed, are gone.
+    // Any dispute is over, because the other replicas no longer exist.
     group.diverged = None;
     group.events_trimmed = revision;
     let first_token = Token(group.next_token);
@@ -104,7 +107,7 @@ fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     }
 }
 
-/// Drops waiters and remembered answers: every request from before is too old now.
+/// Deletes all waiters and recorded outcomes, since every earlier request is too old to be retried.
 fn forget_requests(state: &mut State) {
     let waiters: Vec<WaiterId> = state.waiters.iter().map(|(id, _)| *id).collect();
     for waiter in waiters {
@@ -121,7 +124,8 @@ fn forget_requests(state: &mut State) {
 }
 
 impl Entry<'_> {
-    /// Ends every session, so that only leased workers keep their state. The events are dropped: a million workers have as many.
+    /// Ends every session, so that no worker stays Cleaning, Ready or Available. The events are discarded, because
+    /// there would be one for each worker.
     fn end_all_sessions(&mut self) {
         let sessions: Vec<SessionId> = self.state.index.sessions.keys().copied().collect();
         for session in sessions {
@@ -130,8 +134,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Gives every pool and worker a new etag: whoever names an older one may have seen a change that is lost. No run may be
-    /// open, since it would need the settings of its generation.
+    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that was lost.
+    /// No run may be open, since it would need the settings of its generation.
     fn renew_etags(&mut self) {
         let first = self.state.first_generation();
         let pools: Vec<PoolId> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();
@@ -158,7 +162,8 @@ impl Entry<'_> {
     }
 }
 
-/// Moves a worker's deadlines. The deadlines of those that are served and not leased are set when their sessions end.
+/// Shifts a worker's deadlines by `shift`. Connected workers without a lease get their deadlines later, when their
+/// sessions end.
 fn postpone(worker: &mut Worker, now: LogTime, later: Millis) {
     if let Some(drain) = &mut worker.drain {
         drain.deadline = drain.deadline + later;
@@ -166,10 +171,10 @@ fn postpone(worker: &mut Worker, now: LogTime, later: Millis) {
     let drained = worker.drain.as_ref().map_or(LogTime::MAX, |drain| drain.deadline);
     match &mut worker.state {
         WorkerState::Busy(lease) => {
-            // Its answer is forgotten, and another request may have the same id.
+            // The request's outcome has been deleted, and another request may reuse its ID.
             lease.request = None;
             lease.ends_by = lease.ends_by + later;
-            // The holder may have renewed it just before the end, for its whole time to live.
+            // The holder may have renewed the lease for its whole time to live just before the old cluster was lost.
             let kept = now + lease.ttl.max(limits::INHERITED_LEASE_MIN);
             lease.deadline = kept.min(lease.ends_by).min(drained);
         }

@@ -1,13 +1,15 @@
-//! Operations of operators: cordon, drain, maintenance, hold, resume, retire, release.
+//! Applies operator actions on workers: cordon, drain, maintenance, hold, resume, retire and release.
 //!
-//! What cannot be done at once, because the worker is leased or being cleaned, is remembered as what comes next and is
-//! taken instead of Ready. No operation names the state it wants: each is a step of the transition table.
+//! If the worker is leased or being cleaned, the action is stored as a pending move, which is taken in place of Ready
+//! when cleaning ends. An action never sets a state directly; each is a step of the transition table.
 //!
-//! An operation also changes a cleaning that has begun: a hold replaces the open run by one that only stops the job, a resume by
-//! a complete one. The new run's token makes the agent end the old run, and it does not count as an attempt.
+//! An action also affects a cleaning in progress: a hold replaces the open run with one that only stops the job, and a
+//! resume replaces it with a full one. The new run's token makes the agent abort the old run, which does not count as
+//! an attempt.
 //!
-//! Invariants
-//! * Each operation carries its actor and reason, and counts the worker's generation.
+//! # Invariants
+//!
+//! * Every action records its actor and reason, and increments the worker's generation.
 
 use std::sync::Arc;
 
@@ -76,10 +78,10 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
 
-    /// `due` lists the worker for admission, which judges its receipt anew.
+    /// Removes a worker's cordon. `due` then proposes its admission, which checks the age of its receipt again.
     fn uncordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
-            // Without a cordon the drain is not an operator's: its job makes way.
+            // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
             if worker.cordon.take().is_some() {
                 worker.drain = None;
             }
@@ -89,7 +91,8 @@ impl Entry<'_> {
         self.update_stop_only(id);
     }
 
-    /// What a holder was granted stands: unless the lease is to end now, a drain waits at least so long.
+    /// Cordons a worker and sets a deadline for its lease. Unless `within` is zero, the deadline is no earlier than the
+    /// one already granted to the holder.
     fn drain(&mut self, id: &WorkerId, within: Millis, then: Then, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
@@ -112,7 +115,8 @@ impl Entry<'_> {
         }
     }
 
-    /// To Maintenance, Retired or a hold: at once where the worker is neither leased nor cleaned, else after that.
+    /// Moves a worker to Maintenance, Retired or a hold. If it is leased or being cleaned, the move is deferred until
+    /// cleaning ends. `now` ends the lease immediately.
     fn send(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
@@ -168,8 +172,8 @@ impl Entry<'_> {
         );
     }
 
-    /// From Maintenance through cleaning, whatever was said of the worker; where something was only to come next,
-    /// that is taken back.
+    /// Brings a worker back from Maintenance by resetting its failures and cleaning it. For a worker in another state,
+    /// cancels the pending move.
     fn resume(&mut self, id: &WorkerId, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {
@@ -188,7 +192,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses an order that is about a lease which does not hold the worker.
+/// Refuses an operation that is conditional on a lease which no longer holds the worker.
 fn judge_lease(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
     let Operation::OfLease { epoch, operation } = operation else { return Ok(()) };
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {
@@ -199,7 +203,7 @@ fn judge_lease(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
     Err(Refusal::StaleLease { worker: id, presented: *epoch, current, state, job })
 }
 
-/// Whether the worker's state allows the order.
+/// Returns `true` if the worker's state allows the operation.
 fn allowed(worker: &Worker, operation: &Operation) -> bool {
     let kind = worker.state.kind();
     let living = kind != StateKind::Retired;

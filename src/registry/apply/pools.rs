@@ -1,11 +1,13 @@
-//! The group and its pools: bootstrap, feature level, create, update, delete.
+//! Applies the commands that bootstrap the cluster, raise its feature level, and create, update and delete pools.
 //!
-//! A deleted pool is emptied in steps, since it may have very many waiters. The entry that deletes it closes it for all use.
-//! Waiters and the rows of retired workers are removed a bounded number per entry (`EmptyPool`, which `due` lists); the last of
-//! these entries has the event `PoolDeleted`. Until then the pool's name is taken.
+//! A deleted pool is emptied in batches, since it may have many waiters. The entry that deletes the pool closes it to
+//! all requests. `due` then proposes `EmptyPool` commands, each of which removes a bounded number of waiters and
+//! retired workers. The last one emits `PoolDeleted`, and the pool's name stays taken until then.
 //!
-//! Invariants
-//! * Open runs keep the settings that they froze: an update stores the old ones as long as a run needs them.
+//! # Invariants
+//!
+//! * An open run keeps the settings with which it was assigned. An update stores the old settings for as long as a run
+//!   needs them.
 
 use std::sync::Arc;
 
@@ -54,7 +56,7 @@ impl Entry<'_> {
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
-    /// Refuses what begins with a later feature level.
+    /// Refuses the command if the cluster's feature level is below `needed`.
     pub(super) fn require_level(&self, needed: u32) -> Result<(), Refusal> {
         let current = self.state.feature_level();
         if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
@@ -128,7 +130,8 @@ impl Entry<'_> {
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
-    /// Closes a pool and begins to empty it of its waiters and Retired rows; `due` lists it until it is empty.
+    /// Closes a pool and starts removing its waiters and retired workers. `due` proposes further batches until it is
+    /// empty.
     pub(super) fn delete_pool(&mut self, id: &PoolId, etag: Option<u64>, actor: &Arc<str>) -> Result<Outcome, Refusal> {
         judge_etag(etag, self.pool(id)?.generation)?;
         validate_actor_and_reason(actor, "")?;
@@ -142,7 +145,7 @@ impl Entry<'_> {
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
-    /// Goes on emptying a pool that was deleted.
+    /// Removes the next batch of rows from a deleted pool.
     pub(super) fn empty_pool(&mut self, id: &PoolId) -> Result<Outcome, Refusal> {
         let pool = self.state.pools.get(id).filter(|pool| pool.closed.is_some());
         pool.ok_or(Refusal::NothingOwed)?;
@@ -150,7 +153,8 @@ impl Entry<'_> {
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
-    /// Ends waiters and removes rows and job keys as far as this entry may, and at last the pool.
+    /// Removes a deleted pool's waiters, workers and job keys up to this entry's budget, and the pool itself once it is
+    /// empty.
     fn empty(&mut self, id: &PoolId) {
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let waiters = index.wait_queues.values().flat_map(|queue| &queue.waiters).map(|(_, id)| *id);
@@ -184,7 +188,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses where the caller saw another generation.
+/// Refuses the command if the caller presented an etag other than the current one.
 pub(super) fn judge_etag(presented: Option<u64>, current: u64) -> Result<(), Refusal> {
     match presented {
         Some(presented) if presented != current => Err(Refusal::EtagMismatch { presented, current }),

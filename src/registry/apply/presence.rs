@@ -1,13 +1,16 @@
-//! One worker as its agent presents it in a new session: registered, taken over, or taken up where it was left.
+//! Handles each worker that an agent reports when it opens a session, by registering it, taking it over from another
+//! agent or reattaching it.
 //!
-//! After a restart of the agent a lease goes on if its job does. A cleaning run does not: a new one, with a new token, begins at
-//! the first step.
+//! After an agent restarts, a lease continues if its job is still running. A cleaning run does not: a new run with a
+//! new token starts from the first step.
 //!
-//! Invariants
-//! * A row belongs to one agent; another gets it only when it is Lost or Retired(Lost) and an operator released it.
-//! * A new or returning worker enters by Cleaning; one that was declared broken only to be stopped.
-//! * A lease from before a restore goes on only if the worker's agent names its epoch: an agent forgets an epoch when it takes on a
-//!   cleaning run or another lease, so then no later lease existed.
+//! # Invariants
+//!
+//! * A worker belongs to one agent. Another agent can take it over only if it is Lost or Retired(Lost) and an operator
+//!   has released it.
+//! * A new or returning worker always enters through Cleaning. If it was declared broken, the run only stops its job.
+//! * A lease from before a restore continues only if the worker's agent reports its epoch. An agent forgets an epoch
+//!   when it accepts a cleaning run or another lease, so the report proves that no later lease existed.
 
 use crate::command::{JobPresence, OpenSession, WorkerPresence};
 use crate::event::Note;
@@ -22,22 +25,22 @@ use super::cleaning::{ReturnStart, run_detail};
 use super::entry::Entry;
 use super::leases::LeaseEnding;
 
-/// By which door a presented worker comes in.
+/// The way in which a worker reported by an agent joins the session.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RegistrationKind {
-    /// There is no row.
+    /// The worker is not registered yet.
     New,
-    /// The row is this agent's, and not Retired.
+    /// The worker belongs to this agent and is not Retired.
     Own,
-    /// The row is this agent's, Retired(Lost).
+    /// The worker belongs to this agent and was retired because it was lost.
     Again,
-    /// The row was another agent's, and released. What operators and holders said of the worker by its name stays: a
-    /// cordon, that it is broken, the etag, and how its last lease ended.
+    /// The worker belonged to another agent and was released. It keeps its cordon, any declaration that it is broken,
+    /// its etag and the record of its last lease.
     Takeover,
 }
 
 impl Entry<'_> {
-    /// Which door is open to a presented worker.
+    /// Determines how a reported worker joins the session, or why it is refused.
     pub(super) fn judge_presence(
         &self,
         open: &OpenSession,
@@ -70,7 +73,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Whether a worker may have these labels: their class exists, or one more may be made.
+    /// Returns `true` if a worker may have these labels, because their class exists or the pool has room for another
+    /// class.
     fn class_fits(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
@@ -78,7 +82,7 @@ impl Entry<'_> {
         labels.len() <= limits::LABELS_MAX && (room || index.class_of.contains_key(labels))
     }
 
-    /// Takes a presented worker into the session.
+    /// Adds a reported worker to the session and returns its resulting state.
     pub(super) fn present(
         &mut self,
         open: &OpenSession,
@@ -116,7 +120,7 @@ impl Entry<'_> {
                         worker.last_used_at = moment.at;
                         worker.uses = 0;
                         if let Some(closed) = &mut worker.closed {
-                            // That was another host's.
+                            // The missed thresholds were measured on another host.
                             closed.missed = MissedThresholds::default();
                         }
                     }
@@ -129,7 +133,7 @@ impl Entry<'_> {
         Ok(self.state.workers.get(id).expect("it was presented a moment ago").state.kind())
     }
 
-    /// A Retired row of this agent is served by its session, so that the agent can acknowledge it.
+    /// Attaches the agent's Retired worker to the session, so that the agent can acknowledge the retirement.
     fn attach_retired(&mut self, open: &OpenSession, id: &WorkerId, session: SessionId) {
         let worker = self.state.workers.get(id);
         if worker.is_some_and(|worker| worker.agent == open.agent && worker.state.kind() == StateKind::Retired) {
@@ -169,7 +173,7 @@ impl Entry<'_> {
         self.emit_row_event(&worker, Some(StateKind::BORN), detail);
     }
 
-    /// Gives a worker the labels and annotations that its agent says it has.
+    /// Updates a worker's labels and annotations to those that its agent reported.
     fn relabel(&mut self, id: &WorkerId, presence: &WorkerPresence) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let (old, before) = (worker.class, self.state.labels(worker).clone());
@@ -193,7 +197,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Takes up a worker where it was left.
+    /// Attaches a known worker to its agent's new session and resumes it from its current state.
     fn take_up(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
         let silent = self.state.change_worker(id, |worker| {
             worker.edit_rare(|rare| rare.released = None);
@@ -219,7 +223,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Ends those of these leases, which waited for their agent since a restore, whose workers it no longer has.
+    /// Ends those leases inherited from before a restore whose workers the agent no longer reports.
     pub(super) fn end_unnamed_leases(&mut self, awaited: &[WorkerId]) {
         for id in awaited {
             let worker = self.state.workers.get(id).expect("a session removes no row");
@@ -229,7 +233,7 @@ impl Entry<'_> {
         }
     }
 
-    /// The agent of a leased worker is back, or was replaced; its job may be gone.
+    /// Reconciles a worker's lease with the report of its reconnected agent, which may say that the job is gone.
     fn take_up_lease(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, silent: bool) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("the caller has seen that it is Busy");

@@ -1,22 +1,24 @@
-//! Idempotency: a retried request has one effect and gets the first answer.
+//! Deduplicates requests, so that a retried request takes effect once and gets the original response.
 //!
-//! A request with a mark is looked up before it is done and recorded after. An acceptance is always recorded; a refusal
-//! only of a retry, so that an earlier copy in flight cannot succeed after the client was refused. What epochs, runs,
-//! incarnations and marks fence by themselves has no row.
+//! A request with a mark is looked up before it is executed and recorded afterward. A success is always recorded. A
+//! refusal is recorded only for a retry, so that an earlier copy still in flight cannot succeed after the client has
+//! seen the refusal. Commands that are already fenced by an epoch, run token, incarnation or digest mark are not
+//! recorded.
 //!
-//! Some refusals are no answer to the request but turn away this copy of it, and are not recorded: before bootstrap and
-//! while replicas disagree nothing may be written ([`Refusal::NotBootstrapped`], [`Refusal::Diverged`]); without room
-//! there is no row to write ([`Refusal::TooManyOutcomes`]); a row of an endless window would have to live as long
-//! ([`Refusal::WindowTooLong`]). A later copy may then be the first that is answered, and is done at most once like any
-//! other. A malformed id and a request that is too old are refused for ever without a record.
+//! Some refusals reject only this copy of the request and are never recorded. Nothing may be written before bootstrap
+//! or while replicas disagree ([`Refusal::NotBootstrapped`], [`Refusal::Diverged`]), a full table has no room for a row
+//! ([`Refusal::TooManyOutcomes`]), and an overlong window would keep its row for just as long
+//! ([`Refusal::WindowTooLong`]). A later copy may then be the first to be answered, and still executes at most once. A
+//! request that is too old or has a malformed ID is always refused, so it needs no record.
 //!
-//! The answer to a retry names the revision of the first answer, from the outcome's row
-//! ([`Applied::repeated`](super::Applied::repeated)). Repeated reports and repeated opens of a session do the same, from the
-//! worker's and the agent's row.
+//! The response to a retry includes the revision of the original response
+//! ([`Applied::repeated`](super::Applied::repeated)). Repeated cleaning reports and session opens do the same, using
+//! the worker's or the agent's row.
 //!
-//! Invariants
-//! * After `not_after`, or below the client's `answered_below`, a request is refused and never done.
-//! * A row whose waiter exists, or whose grant was never renewed, outlives its `not_after`.
+//! # Invariants
+//!
+//! * A request is never executed after its `not_after` time or below its client's `answered_below`.
+//! * An outcome outlives its `not_after` time while its waiter exists or its grant has not been renewed.
 
 use crate::command::Command;
 use crate::frame::{Request, RequestMark};
@@ -32,18 +34,18 @@ use crate::worker::Worker;
 
 use super::entry::Entry;
 
-/// What is to be done with a marked request.
+/// The result of looking up a marked request in the table of recorded outcomes.
 enum Admission {
-    /// It was done before: the first answer.
+    /// The request was already executed, and this is its original response.
     Answered(Result<Outcome, Refusal>),
-    /// Do it, and remember how it went.
+    /// The request must be executed and its outcome recorded.
     Recorded,
-    /// Do it; there is no room to remember it, and its own epoch fences it.
+    /// The request must be executed without a record. The table is full, and the command is fenced by its own epoch.
     Unrecorded,
 }
 
 impl Entry<'_> {
-    /// Serves one request.
+    /// Executes one request, or returns its recorded response if it is a retry.
     pub(super) fn serve(&mut self, request: &Request) -> Result<Outcome, Refusal> {
         let command = &request.command;
         self.judge_group(command)?;
@@ -61,7 +63,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Refuses everything before bootstrap, and all but digests and time while replicas disagree.
+    /// Refuses all commands but `Bootstrap` and `Tick` before bootstrap, and all but `ReportDigest` and `Tick` while
+    /// replicas disagree.
     fn judge_group(&self, command: &Command) -> Result<(), Refusal> {
         let group = self.state.group();
         if group.cluster.is_none() && !matches!(command, Command::Bootstrap(_) | Command::Tick) {
@@ -103,8 +106,8 @@ impl Entry<'_> {
         }
     }
 
-    /// The id was used for another request. Where a retry is refused for that, the row lives as long as that retry
-    /// may be repeated: an earlier copy of it must not find the id free.
+    /// Returns the refusal for an ID that another request already used. For a retry, this also extends the row's life
+    /// to the end of the retry window, so that an earlier copy cannot find the ID free.
     fn reused(&mut self, mark: &RequestMark) -> Refusal {
         let row = self.state.outcome(&mark.id).expect("the caller has found the row");
         let longer = row.lives_until < mark.not_after && self.check_request_window(&mark.id, mark.not_after).is_ok();
@@ -115,13 +118,13 @@ impl Entry<'_> {
         Refusal::RequestIdReused { request: mark.id.clone() }
     }
 
-    /// Refuses a `not_after` too far ahead.
+    /// Refuses a request whose `not_after` time is too far in the future.
     pub(super) fn check_request_window(&self, id: &RequestId, not_after: LogTime) -> Result<(), Refusal> {
         let latest = self.now() + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX);
         if not_after > latest { Err(Refusal::WindowTooLong { request: id.clone(), latest }) } else { Ok(()) }
     }
 
-    /// Refuses where no row can be added.
+    /// Refuses a request if the outcome table, or its client's share of it, is full.
     pub(super) fn judge_room(&self, id: &RequestId, answered_below: u64) -> Result<(), Refusal> {
         judge_id(id)?;
         if let RequestId::Numbered { client, .. } = id
@@ -139,7 +142,7 @@ impl Entry<'_> {
         Ok(())
     }
 
-    /// Whether the client has said that it has this request's answer.
+    /// Returns `true` if the client has acknowledged the response to this request.
     pub(super) fn answered(&self, id: &RequestId) -> bool {
         match id {
             RequestId::Numbered { client, seq } => {
@@ -162,7 +165,8 @@ impl Entry<'_> {
         if let RequestId::Numbered { client, .. } = &mark.id {
             self.forget_answered(client, mark);
         }
-        // Until a waiter is over or a grant renewed, the client may not have its answer.
+        // Keep the row until the waiter ends or the grant is renewed, since the client may not have its response before
+        // then.
         let waits = matches!(record, Record::Waiting { .. } | Record::Granted { .. });
         let lives_until = if waits { LogTime::MAX } else { mark.not_after };
         let identity = Some(mark.identity);
@@ -171,7 +175,7 @@ impl Entry<'_> {
         self.state.put_outcome(&mark.id, row);
     }
 
-    /// Drops the rows that the client has answers to, and keeps in mind which those were.
+    /// Deletes the outcomes that the client has acknowledged, and records the highest acknowledgment.
     fn forget_answered(&mut self, client: &crate::id::ClientId, mark: &RequestMark) {
         self.state.change_client(client, |row| {
             row.answered_below = row.answered_below.max(mark.answered_below);
@@ -180,7 +184,7 @@ impl Entry<'_> {
         self.state.remove_outcomes_below(client, mark.answered_below);
     }
 
-    /// Changes what is remembered of a request, and until when; nothing where it is not remembered.
+    /// Updates a request's recorded outcome and its expiry time. Does nothing if the request has no record.
     pub(super) fn update_outcome(&mut self, id: &RequestId, record: Record, lives_until: LogTime) {
         let revision = self.moment.revision;
         self.state.change_outcome(id, |row| {
@@ -193,10 +197,10 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// The answer that a retry of a request gets, as far as its row and the tables still have it.
+    /// Reconstructs the response to a retried request from its recorded outcome and the current state.
     ///
     /// # Errors
-    /// It was refused, its wait ended without a worker, or its lease has ended.
+    /// Returns a refusal if the original request was refused, its wait ended without a worker, or its lease has ended.
     pub fn first_answer(&self, id: &RequestId, row: &OutcomeRow) -> Result<Outcome, Refusal> {
         let request = id.clone();
         match row.record.clone() {
@@ -226,7 +230,7 @@ impl State {
         }
     }
 
-    /// A grant that was made, if its lease is live.
+    /// Returns the grant for this epoch, or a refusal if its lease has ended.
     fn live_grant(&self, worker: WorkerId, epoch: Token) -> Result<Grant, Refusal> {
         self.grant(&worker, epoch).ok_or_else(|| {
             let end = self.workers.get(&worker).and_then(|worker| lease_end(worker, epoch));
@@ -235,18 +239,18 @@ impl State {
     }
 }
 
-/// How the lease of this epoch ended, if the worker still knows.
+/// Returns how the lease with this epoch ended, if it was the worker's last lease.
 fn lease_end(worker: &Worker, epoch: Token) -> Option<LeaseEnd> {
     let last = worker.last_lease.as_ref().filter(|last| last.epoch == epoch)?;
     Some(LeaseEnd { job: last.job.clone(), cause: last.cause, return_id: last.return_id })
 }
 
-/// Whether a command takes a lease or a waiter away, and so goes on where there is no room to remember it.
+/// Returns `true` if the command ends a lease or a waiter. Such commands execute even if the outcome table is full.
 const fn frees(command: &Command) -> bool {
     matches!(command, Command::BeginReturn { .. } | Command::CancelAcquire { .. })
 }
 
-/// Whether the outcome of a command is remembered by its request id.
+/// Returns `true` if the command's outcome is recorded under its request ID.
 fn keeps_outcome(command: &Command) -> bool {
     match command {
         Command::CreatePool { .. }
@@ -292,9 +296,9 @@ fn keeps_outcome(command: &Command) -> bool {
     }
 }
 
-/// What is remembered of an outcome, where it is remembered at all.
+/// Converts an outcome to its stored record, or returns `None` if outcomes of this kind are not recorded.
 fn record_of(outcome: &Outcome) -> Option<Record> {
-    // By reference: a grant says much that is not kept.
+    // Match by reference, because only a small part of a grant is stored.
     Some(match outcome {
         Outcome::Granted(grant) => Record::Granted { worker: grant.worker.clone(), epoch: grant.epoch },
         Outcome::Queued { waiter, .. } => Record::Waiting { waiter: *waiter },
@@ -337,7 +341,7 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
     })
 }
 
-/// An id ends with a zero byte in its row's key.
+/// Validates a request ID, which must not contain the zero byte that terminates it in a row key.
 fn judge_id(id: &RequestId) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     match id {

@@ -1,9 +1,10 @@
-//! Workers whose pool has another fresh root than their receipt says: they are cleaned and checked again.
+//! Cleans and checks workers again when their pool's fresh root differs from the one in their receipt.
 //!
-//! So a host learns of the new root before a job needs it, and one that cannot make it gets no job.
+//! This lets a host prepare the new root before a job needs it, and keeps jobs away from hosts that cannot build it.
 //!
-//! Invariants
-//! * A receipt of a plan with another root than the pool's is never admitted.
+//! # Invariants
+//!
+//! * A worker is never admitted on a receipt for a different root than its pool's.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use super::cleaning::ReturnStart;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// A free worker, on its agent's word.
+    /// Starts a new cleaning of a Ready or Available worker at its agent's request.
     pub(super) fn recheck_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         self.require_level(limits::ROOTS_LEVEL)?;
         let id = &self.state.shared_name(id);
@@ -31,7 +32,8 @@ impl Entry<'_> {
         Ok(self.moved(id))
     }
 
-    /// The free workers of a pool whose root has changed, and those that the root `before` has taken out of use.
+    /// Starts a new cleaning of a pool's free workers after its root has changed, and of the workers in Maintenance
+    /// because the old root failed.
     pub(super) fn recheck_for_root(&mut self, pool: &PoolId, before: &PoolSpec) {
         let root = before.plan.steps.iter().find(|step| step.kind == StepKind::Root);
         let failed = root.map(|root| MaintenanceReason::CleaningFailed { step: root.name.clone() });
@@ -41,7 +43,7 @@ impl Entry<'_> {
         for id in &workers {
             match &self.state.workers.get(id).expect("it was listed a moment ago").state {
                 WorkerState::Maintenance(out) if out.lost_at.is_none() && Some(&out.reason) == failed.as_ref() => {
-                    // It was not at fault, and has nothing to prove.
+                    // The worker was not at fault, so reset its retry count.
                     self.state.change_worker(id, Worker::reset_retries);
                     self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());
                 }
@@ -50,7 +52,7 @@ impl Entry<'_> {
         }
     }
 
-    /// One worker, if it is free.
+    /// Starts a new cleaning of the worker if it is Ready or Available.
     pub(super) fn recheck_outdated(&mut self, id: &WorkerId) {
         if self.state.workers.get(id).is_some_and(is_free) {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());

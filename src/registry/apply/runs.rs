@@ -1,8 +1,9 @@
-//! Cleaning runs: their progress, their receipts, which `judge` judges, and runs that are late.
+//! Applies progress reports, receipts and timeouts of cleaning runs. Receipts are evaluated in `judge.rs`.
 //!
-//! Invariants
-//! * Only the open run of the live session moves anything; the same report again has the same answer.
-//! * Progress never goes back, and repeating it moves no deadline.
+//! # Invariants
+//!
+//! * Only a report for the open run from the live session has an effect. A repeated report gets the same response.
+//! * Progress never goes backward, and repeating a progress report does not extend a deadline.
 
 use crate::command::RunProgress;
 use crate::event::Note;
@@ -102,12 +103,13 @@ impl Entry<'_> {
         let to = worker.state.kind();
         let (receipt, answer) = (digest.first_half(), verdict.clone());
         let closed = ClosedRun { run, receipt, verdict: answer, revision, to, missed };
-        // Most workers have the room for it already.
+        // Reuse the allocation, which most workers already have.
         match &mut worker.closed {
             Some(before) => **before = closed,
             None => worker.closed = Some(Box::new(closed)),
         }
-        // Before an acquire of several workers gets the siblings with this one.
+        // Recheck the agent's other workers first, so that a multi-worker acquire cannot be granted them together with
+        // this one.
         let rechecked = shared_residue && self.state.counts.len() > 0;
         if rechecked {
             self.recheck_siblings(id, &agent);
@@ -126,7 +128,7 @@ impl Entry<'_> {
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
-    /// What the report of a worker's open run is judged by.
+    /// Returns the criteria for evaluating the receipt of a worker's open run.
     fn criteria<'a>(&'a self, worker: &Worker, open: &Cleaning) -> Criteria<'a> {
         let pool = &worker.id.pool;
         Criteria {
@@ -152,11 +154,13 @@ impl Entry<'_> {
         }
     }
 
-    /// Something was found that jobs of this agent's other workers may have left: those that had a lease while this one's last
-    /// was open, and were not cleaned since it ended, are cleaned anew. A Busy one is marked, for it is cleaned anyway.
+    /// Cleans the agent's other workers again after residue was found that their jobs may have left. This affects
+    /// workers whose lease overlapped this worker's last lease and that have not been cleaned since it ended. A Busy
+    /// worker is only marked as suspected, since it will be cleaned anyway.
     fn recheck_siblings(&mut self, id: &WorkerId, agent: &crate::id::AgentId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        // All tokens are ordered. One that never had a lease has nothing of its own, so any may be the one.
+        // Tokens come from one counter, so they give the order of events. If this worker never had a lease, any sibling
+        // may be responsible.
         let (began, ended) =
             worker.last_lease.as_ref().map_or((Token(0), Token(u64::MAX)), |last| (last.epoch, last.return_id));
         let had_one = |worker: &Worker| {
@@ -202,7 +206,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses a receipt that is too large to be kept.
+/// Refuses a receipt that is too large to store.
 fn judge_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     let most = limits::RECEIPT_ENTRIES_MAX;
@@ -215,7 +219,7 @@ fn judge_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     violations.refuse()
 }
 
-/// The worker's open run, if it is this one.
+/// Returns the worker's open run, or a `StaleRun` refusal if its token is not `run`.
 fn open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
     let open = worker.cleaning().filter(|cleaning| cleaning.run == run);
     let (current, state) = (worker.token, worker.state.kind());

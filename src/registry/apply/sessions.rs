@@ -1,10 +1,12 @@
-//! Sessions: an agent is present, falls silent, comes back.
+//! Applies the commands that open and end agent sessions.
 //!
-//! Invariants
-//! * An agent has at most one live session; opening one ends the earlier in the same entry.
-//! * Every open run of the agent's workers is replaced by the new session, or lost with the old one.
-//! * An agent's row lives as long as it has a session or a worker's row. With it go incarnation and key: an open that
-//!   comes late then registers its workers anew, by the one door, and there is no older session or row for it to harm.
+//! # Invariants
+//!
+//! * An agent has at most one live session. Opening a session ends the previous one in the same entry.
+//! * Each open run of the agent's workers is either replaced by the new session or lost with the old one.
+//! * An agent's row exists as long as the agent has a session or a worker. Its incarnation and key are deleted with the
+//!   row. A delayed open then registers its workers again, through Cleaning, and there is no older session or row that
+//!   it could harm.
 
 use std::collections::BTreeSet;
 
@@ -67,7 +69,7 @@ impl Entry<'_> {
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }
 
-    /// The answer to an open that was accepted before.
+    /// Reconstructs the response to a repeated request to open a session.
     fn session_answer(&self, open: &OpenSession, session: SessionId) -> Outcome {
         let revision = self.state.agents.get(&open.agent).map_or_else(Default::default, |agent| agent.opened.revision);
         let answer = |presence: &crate::command::WorkerPresence| {
@@ -103,7 +105,7 @@ impl Entry<'_> {
         served.map(|worker| worker.id.clone()).collect()
     }
 
-    /// A worker's session is over and no other has taken it on.
+    /// Detaches a worker whose session has ended without being replaced.
     fn detach(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
@@ -138,7 +140,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses an open whose fields break their bounds.
+/// Validates the fields of a request to open a session.
 fn judge(open: &OpenSession) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
@@ -164,7 +166,8 @@ fn judge(open: &OpenSession) -> Result<(), Refusal> {
     violations.refuse()
 }
 
-/// Refuses an agent that is not the one that is known, or speaks from the past.
+/// Refuses an open with the wrong key, with an old incarnation, or from another machine while the agent has a live
+/// session.
 fn judge_agent(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
     let id = || agent.id.clone();
     if agent.key != open.key {

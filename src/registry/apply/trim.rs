@@ -1,9 +1,10 @@
-//! Retention by entries: what is beyond its age or number is removed, a bounded number of rows at a time.
+//! Applies `Trim` commands, which delete a bounded number of rows that exceed their retention age or count.
 //!
-//! Invariants
-//! * No replica trims by its own clock: equal entries trim equal rows.
-//! * All trims of one entry remove little more than [`TRIM_ROWS_PER_ENTRY_MAX`](limits::TRIM_ROWS_PER_ENTRY_MAX) rows;
-//!   further ones are refused, and `due` lists them again.
+//! # Invariants
+//!
+//! * Trimming uses only log time, so every replica deletes the same rows.
+//! * The trims in one entry delete little more than [`TRIM_ROWS_PER_ENTRY_MAX`](limits::TRIM_ROWS_PER_ENTRY_MAX) rows.
+//!   Further trims are refused, and `due` proposes them again.
 
 use crate::command::TrimTable;
 use crate::id::RequestId;
@@ -61,7 +62,8 @@ impl Entry<'_> {
         rows
     }
 
-    /// A client's row goes when no request of it can come any more; one that still waits is looked at again later.
+    /// Deletes the rows of clients whose requests can no longer be retried. A client that still has recorded outcomes
+    /// is checked again later.
     fn trim_clients(&mut self) -> u32 {
         let mut rows = 0;
         while rows < limits::TRIM_ROWS_MAX as u32

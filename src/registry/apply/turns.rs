@@ -1,9 +1,8 @@
-//! Grants in a shared pool: whose turn it is, and what a grant and the end of a lease do to a team's lines.
+//! Grants workers in shared pools, and updates each team's position when a lease begins or ends. The order of turns is
+//! defined in `sharing.rs`.
 //!
-//! A worker that becomes free goes to the first in turn at once. Free workers are offered anew after each command that may have made
-//! room in a limit, or changed what is kept for an acquire of several.
-//!
-//! Never here: the order itself, see `sharing.rs`.
+//! A freed worker goes to the first waiter in turn immediately. Free workers are offered again after each command that
+//! may have made room under a limit or changed the reservations of a multi-worker acquire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +24,8 @@ use super::entry::Entry;
 use super::grants::first_free;
 
 impl Entry<'_> {
-    /// The refusal of an acquire that a limit holds back, should it not wait. Fails where it wants more than a limit ever allows.
+    /// Checks an acquire against the pool's limits. Returns `Ok(Some(_))` if a limit holds it back, with the refusal to
+    /// use if it does not wait. Returns an error if it wants more workers than a limit ever allows.
     pub(super) fn held_back(&self, acquire: &AcquireWorker, count: u32, at: Place) -> Result<Option<Refusal>, Refusal> {
         let Some(share) = self.state.index.shares.get(&acquire.pool) else { return Ok(None) };
         let (sharing, index) = (&share.sharing, &self.state.index.pools[&acquire.pool]);
@@ -43,7 +43,7 @@ impl Entry<'_> {
         }))
     }
 
-    /// Serves the pools in which the last command may have given somebody a turn.
+    /// Grants free workers in the pools where the last command may have made a waiter eligible.
     pub(super) fn serve_unsettled(&mut self) {
         while let Some(pool) = self.state.unsettled.pop_first() {
             if self.state.has_kept(&pool) {
@@ -53,7 +53,7 @@ impl Entry<'_> {
         }
     }
 
-    /// [`Self::serve_waiter`] in a shared pool.
+    /// Implements [`Self::serve_waiter`] for a shared pool.
     pub(super) fn serve_in_turn(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
@@ -71,7 +71,7 @@ impl Entry<'_> {
         }
     }
 
-    /// [`Self::serve_pool`] in a shared pool.
+    /// Implements [`Self::serve_pool`] for a shared pool.
     pub(super) fn serve_all_in_turn(&mut self, pool: &PoolId) -> (u32, bool) {
         let mut granted = 0;
         while let Some((turn, workers)) = self.state.next_grant(pool) {
@@ -83,7 +83,7 @@ impl Entry<'_> {
         (granted, false)
     }
 
-    /// A waiter has got its workers in this turn: its line goes behind those of its equals.
+    /// Moves a served waiter's line behind the lines of equal rank, and returns the grounds on which it was served.
     pub(super) fn served(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
@@ -102,7 +102,8 @@ impl Entry<'_> {
         grounds
     }
 
-    /// Counts a lease that is about to end. `is_over`: its holder has ended it, so its length is that of a job.
+    /// Adds a lease that is about to end to its team's usage. `job_finished` says that the holder ended the lease, so
+    /// that its duration is that of a whole job.
     pub(super) fn count_lease(&mut self, id: &WorkerId, is_over: bool) {
         if self.state.feature_level() < limits::SHARING_LEVEL {
             return;
@@ -119,8 +120,9 @@ impl Entry<'_> {
         self.state.count_usage(&id.pool, account, &ended);
     }
 
-    /// A party that gives up the last of the workers for which it waits stands back by as long as it had it. So teams share the time of
-    /// a rare worker, not the number of jobs. All its lines that fit do or none, else one could keep the worker from another for ever.
+    /// Moves a party's lines back to `until` when it gives up the last of the workers for which it is waiting. The
+    /// delay equals the length of the lease, so teams share a scarce worker by time rather than by number of jobs.
+    /// Either all matching lines are moved or none, since otherwise one line could starve another.
     fn stand_back(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
         let (share, queues) = (&self.state.index.shares[&id.pool], &self.state.index.pools[&id.pool].wait_queues);
         let fits = |key: &QueueKey| {
@@ -141,7 +143,8 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// The time to live of a lease. A job that makes way has at most the pool's, so that it can be gone soon.
+    /// Returns the time to live for a lease. A preemptible job gets at most the pool's default, so that it can be
+    /// preempted quickly.
     pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, asked: Millis) -> Millis {
         if !self.index.shares.get(pool).is_some_and(|share| share.sharing.makes_way(job_labels)) {
             return asked;
@@ -149,7 +152,8 @@ impl State {
         asked.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
     }
 
-    /// The first in turn for a worker of a class; with its name, also among those who wait for this very one.
+    /// Returns the first waiter in turn for a worker of `class`. If `name` is given, waiters for that specific worker
+    /// are included.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolId, class: u32, name: Option<&Arc<str>>) -> Option<Turn> {
         let index = &self.index.pools[pool];
         if index.waiting == 0 {
@@ -162,7 +166,7 @@ impl State {
         self.index.shares.get_mut(pool)?.first_in_turn(index, &keys, late_before)
     }
 
-    /// The first in turn of those who can have free workers, with these.
+    /// Returns the first waiter in turn that free workers can satisfy, with those workers.
     pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
         let (index, share) = (&self.index.pools[pool], &self.index.shares[pool]);
         let (mut classes, mut named) = (BTreeSet::new(), Vec::new());
@@ -181,7 +185,7 @@ impl State {
         let mut firsts: BTreeMap<WaiterId, (Turn, Vec<u32>)> = BTreeMap::new();
         let mut last: Option<(u32, Option<Turn>)> = None;
         for class in classes {
-            // Each host is a class, and most are wanted by the same queues.
+            // Each host has its own class, and most classes match the same queues, so reuse the previous result.
             let all = &self.index.pools[pool].classes;
             let known = last.filter(|(other, _)| all[other].wait_keys == all[&class].wait_keys);
             let turn = known.map_or_else(|| self.first_in_turn(pool, class, None), |(_, turn)| turn);
