@@ -106,7 +106,7 @@ impl Entry<'_> {
             }
             RegistrationKind::Again | RegistrationKind::Takeover => {
                 let moment = self.moment;
-                let owner = self.state.workers.get(id).expect("the door has found the row").agent.clone();
+                let owner = self.state.workers.get(id).expect("the registration check has found the row").agent.clone();
                 if door == RegistrationKind::Takeover {
                     self.state.give_worker(id, &open.agent);
                 }
