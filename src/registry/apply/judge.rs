@@ -88,7 +88,7 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
         if seen.is_none_or(is_bad) {
             let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
-            let verdict = Verdict::Unclean(unclean(step));
+            let verdict = Verdict::Unclean(unclean_reason(step));
             return Some(Judgement { verdict, evidence, culprit, missed: criteria.missed });
         }
     }
@@ -123,7 +123,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Jud
 }
 
 /// Returns the maintenance reason for a step whose post-condition was not observed.
-fn unclean(step: &PlanStep) -> MaintenanceReason {
+fn unclean_reason(step: &PlanStep) -> MaintenanceReason {
     match &step.kind {
         StepKind::Stop | StepKind::Strays => MaintenanceReason::LeftoverProcesses,
         StepKind::Mounts => MaintenanceReason::LeftoverMounts,

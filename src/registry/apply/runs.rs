@@ -19,7 +19,7 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{Criteria, Judgement, bounded, judge};
+use super::judge::{Criteria, Judgement, bounded, evaluate_receipt};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
@@ -86,7 +86,7 @@ impl Entry<'_> {
         judge_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
-        let Judgement { verdict, evidence, culprit, missed } = judge(receipt, self.criteria(worker, cleaning));
+        let Judgement { verdict, evidence, culprit, missed } = evaluate_receipt(receipt, self.criteria(worker, cleaning));
         let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
@@ -196,7 +196,7 @@ impl Entry<'_> {
         let id = &self.state.shared_name(id);
         let cleaning = open_run(self.worker(id)?, run)?;
         self.check_due(cleaning.deadline)?;
-        self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::silent(Verdict::TimedOut));
+        self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));
         Ok(self.moved(id))
     }
 
