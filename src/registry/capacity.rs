@@ -18,7 +18,7 @@ use crate::worker::StateKind;
 /// The target wait time. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
 /// The number of free workers to sample from each end of a class's order when looking for a host's last job.
-const WORKERS_ASKED: usize = 64;
+const IDLE_SAMPLE_SIZE: usize = 64;
 
 /// A team's current leases, waiting jobs and past usage in a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -80,9 +80,9 @@ impl State {
             if coming(&class.counts) > workers || !class.wait_keys.is_empty() {
                 needed.insert(host);
             } else if workers > 0 {
-                let asked = class.free.iter().take(WORKERS_ASKED).chain(class.free.iter().rev().take(WORKERS_ASKED));
+                let sampled = class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
                 let rows =
-                    asked.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
+                    sampled.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
                 let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
                 let known = idle.entry(host).or_insert_with(|| IdleHost { since, host: host.clone(), workers: 0 });
                 (known.since, known.workers) = (known.since.max(since), known.workers + workers);
@@ -123,8 +123,8 @@ impl Outlook {
             // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
             // selector too.
             let (mut wanted, mut added) = (*own, 0);
-            for ((pickier, _, theirs), for_them) in demand.iter().zip(&short) {
-                if !pickier.classes.is_empty() && pickier.classes.is_subset(&fitting.classes) {
+            for ((narrower, _, theirs), for_them) in demand.iter().zip(&short) {
+                if !narrower.classes.is_empty() && narrower.classes.is_subset(&fitting.classes) {
                     (wanted, added) = (wanted.plus(*theirs), added + for_them);
                 }
             }

@@ -59,7 +59,7 @@ pub fn due(state: &State) -> Vec<Command> {
             }
         }
     }
-    let asking = state.index.shares.keys().filter(|pool| state.next_to_ask(pool).is_some());
+    let asking = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
     commands.extend(asking.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     suspended_probes(state, &mut commands);
     outage_retries(state, &mut commands);

@@ -212,7 +212,7 @@ impl State {
             if !index.pools.contains_key(&waiter.pool) {
                 return Err(format!("waiter {id} of no pool {}", waiter.pool));
             }
-            index.add_waiter(waiter, self.count_of(*id));
+            index.add_waiter(waiter, self.requested_count(*id));
         }
         for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.spec.placement.sharing.is_set()) {
             index.shares.insert(id.clone(), self.build_share(id, &index.pools[id], &pool.spec.placement.sharing));

@@ -132,7 +132,7 @@ impl Outcomes {
             }),
             RequestId::Named(name) => self.named.remove(name),
         };
-        at.inspect(|at| self.drop_row(*at)).is_some()
+        at.inspect(|at| self.remove_retired_worker(*at)).is_some()
     }
 
     /// Removes the outcomes of a client's requests below a number: how many.
@@ -141,13 +141,13 @@ impl Outcomes {
         while let Some(numbers) = self.numbers.get_mut(client as usize)
             && let Some((_, at)) = numbers.pop_front_if(|(first, _)| *first < seq)
         {
-            self.drop_row(at);
+            self.remove_retired_worker(at);
             removed += 1;
         }
         removed
     }
 
-    fn drop_row(&mut self, at: u32) {
+    fn remove_retired_worker(&mut self, at: u32) {
         if let Some(slot) = self.rows.get(at) {
             self.ends.set(at, || slot.key.clone(), LogTime::MAX, LogTime(0));
         }

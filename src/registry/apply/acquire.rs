@@ -143,11 +143,11 @@ impl Entry<'_> {
 
     /// Ends a waiter like `end_waiter`, and offers the workers reserved for it to other waiters.
     fn release_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
-        let kept = self.state.waiters.get(&id).filter(|_| self.state.count_of(id) > 1);
+        let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_count(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());
         self.end_waiter(id, ending);
         if let Some(pool) = pool {
-            self.release_kept(&pool);
+            self.release_reserved(&pool);
         }
     }
 
@@ -174,9 +174,9 @@ impl Entry<'_> {
         self.check_request_window(request, not_after)?;
         let row = self.state.outcome(request).filter(|row| row.lives_until >= self.now());
         let was = match row.map(|row| row.record.clone()) {
-            None if self.answered(request) || not_after < self.now() => PriorState::Over,
+            None if self.is_acknowledged(request) || not_after < self.now() => PriorState::Over,
             None => {
-                self.judge_room(request, 0)?;
+                self.check_outcome_capacity(request, 0)?;
                 let lives_until = not_after.max(self.now() + limits::REQUEST_LINGER);
                 let (record, revision) = (Record::Cancelled, self.moment.revision);
                 let row = OutcomeRow { identity: None, not_after, lives_until, record, revision };

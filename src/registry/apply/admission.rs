@@ -39,7 +39,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
         if worker.cordon.is_some() {
-            self.release_in_vain(id);
+            self.release_unsatisfiable(id);
             return;
         }
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");

@@ -86,7 +86,7 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         self.check_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
-        self.drop_row(id);
+        self.remove_retired_worker(id);
         Ok(Outcome::WorkerRemoved { worker: id.clone() })
     }
 

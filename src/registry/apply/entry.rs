@@ -173,7 +173,7 @@ impl<'a> Entry<'a> {
         }
         // A clean worker is offered in the same entry unless it is cordoned, so `Pass` releases no reservations.
         if COMING.contains(&from) && !COMING.contains(&kind) && step != Step::Pass {
-            self.release_in_vain(id);
+            self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
         self.note(Fact::Worker(Box::new(WorkerMoved {

@@ -38,7 +38,7 @@ use super::acquire::WaiterEnding;
 use super::entry::{Entry, StepDetail};
 
 /// Whether the requesting job is preemptible, and its position in the queue.
-type Asker = (bool, Place);
+type Requester = (bool, Place);
 
 /// The job and client to which a worker is granted, with the terms of the lease.
 pub(super) struct Holder {
@@ -60,7 +60,7 @@ impl Entry<'_> {
         &mut self,
         acquire: &AcquireWorker,
         count: u32,
-        place: Asker,
+        place: Requester,
         spec: &PoolSpec,
     ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
@@ -85,9 +85,9 @@ impl Entry<'_> {
         let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
         let epoch = self.state.draw();
         let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
-        let first = if holder.immediate { ttl } else { bounds::CLAIM };
+        let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let (served, probation) = (worker.uses > 0, worker.failures().probation > 0);
+        let (is_reused, probation) = (worker.uses > 0, worker.failures().probation > 0);
         let lease = Lease {
             epoch,
             job: holder.job.clone(),
@@ -96,7 +96,7 @@ impl Entry<'_> {
             secret: holder.secret,
             request: holder.request,
             granted: self.moment,
-            deadline: ends_by.min(self.now() + first),
+            deadline: ends_by.min(self.now() + first_ttl),
             ttl,
             ends_by,
             claimed: holder.immediate,
@@ -106,7 +106,7 @@ impl Entry<'_> {
         };
         let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
         statistics.leases += 1;
-        statistics.leases_reused += u64::from(served);
+        statistics.leases_reused += u64::from(is_reused);
         let because = cache.filter(|cache| self.state.has_had(id, *cache)).map(|_| WARM.into());
         let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), because, ..StepDetail::default() };
         self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
@@ -122,8 +122,8 @@ impl Entry<'_> {
         if self.state.index.shares.contains_key(&id.pool) {
             return self.serve_in_turn(id);
         }
-        while let Some(place) = self.first_for(id) {
-            let count = self.state.count_of(place.1);
+        while let Some(place) = self.first_waiter_for(id) {
+            let count = self.state.requested_count(place.1);
             if count > 1 {
                 let waiter = self.state.waiters.get(&place.1).expect("queues list only waiters that exist");
                 if self.state.free_for(&id.pool, &(waiter.key.clone(), count), place).is_some() {
@@ -143,7 +143,7 @@ impl Entry<'_> {
     }
 
     /// Returns the queue position of the first waiter that matches the worker.
-    fn first_for(&self, id: &WorkerId) -> Option<Place> {
+    fn first_waiter_for(&self, id: &WorkerId) -> Option<Place> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         if index.waiting == 0 {
@@ -166,7 +166,7 @@ impl Entry<'_> {
             self.end_waiter(waiter, WaiterEnding::KeyBlocked(Box::new(refusal)));
             return false;
         }
-        let count = self.state.count_of(waiter);
+        let count = self.state.requested_count(waiter);
         let waiter = self.state.remove_waiter(waiter);
         let several = workers.len() > 1;
         let mut leases = Vec::with_capacity(workers.len());
@@ -192,7 +192,7 @@ impl Entry<'_> {
         }
         let waited = self.now().since(waiter.queued_at);
         let end = match turn {
-            Some(turn) => WaiterEnd::Served { worker, epoch, grounds: Box::new(self.served(&waiter, count, turn)) },
+            Some(turn) => WaiterEnd::Served { worker, epoch, grounds: Box::new(self.record_turn(&waiter, count, turn)) },
             None => WaiterEnd::Granted { worker, epoch },
         };
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: waiter.id, request: waiter.request, end, waited });
@@ -200,16 +200,16 @@ impl Entry<'_> {
     }
 
     /// Offers reserved workers to other waiters after a multi-worker acquire has stopped waiting.
-    pub(super) fn release_kept(&mut self, pool: &PoolId) {
-        if self.state.has_kept(pool) {
+    pub(super) fn release_reserved(&mut self, pool: &PoolId) {
+        if self.state.has_reserved_workers(pool) {
             self.serve_pool(pool);
         }
     }
 
     /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because this worker left
     /// service. The workers are granted in the next entry, since this entry may take more workers out of service.
-    pub(super) fn release_in_vain(&mut self, id: &WorkerId) {
-        if self.state.counts.len() == 0 || !self.state.has_kept(&id.pool) {
+    pub(super) fn release_unsatisfiable(&mut self, id: &WorkerId) {
+        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(&id.pool) {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -222,8 +222,8 @@ impl Entry<'_> {
 
     /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because a worker's labels
     /// changed.
-    pub(super) fn release_unfit(&mut self, pool: &PoolId) {
-        if self.state.counts.len() == 0 || !self.state.has_kept(pool) {
+    pub(super) fn release_after_relabel(&mut self, pool: &PoolId) {
+        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(pool) {
             return;
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
@@ -275,20 +275,20 @@ impl Entry<'_> {
 
 impl State {
     /// Returns the number of workers that a waiter wants.
-    pub(crate) fn count_of(&self, waiter: WaiterId) -> u32 {
+    pub(crate) fn requested_count(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
     }
 
     /// Returns `true` if the pool has both free workers and waiters, which means that the workers are reserved or match
     /// no waiter.
-    pub(super) fn has_kept(&self, pool: &PoolId) -> bool {
+    pub(super) fn has_reserved_workers(&self, pool: &PoolId) -> bool {
         let index = self.index.pools.get(pool);
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
     /// Returns `true` if the requester has priority for the free workers of `class`. Free workers can only have an
     /// earlier waiter if some multi-worker acquire is still collecting workers.
-    fn goes_first(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Asker) -> bool {
+    fn has_priority(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Requester) -> bool {
         if self.counts.len() == 0 {
             return true;
         }
@@ -303,10 +303,10 @@ impl State {
     }
 
     /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier waiter.
-    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Asker) -> bool {
+    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Requester) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.goes_first((&id.pool, index), worker.class, place)
+        free && self.has_priority((&id.pool, index), worker.class, place)
     }
 
     /// Returns the best `count` free workers of these classes, or `None` if too few are available to this requester.
@@ -314,7 +314,7 @@ impl State {
         &self,
         pool: &PoolId,
         classes: impl Iterator<Item = &'a u32>,
-        place: Asker,
+        place: Requester,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
@@ -322,7 +322,7 @@ impl State {
         first_free(
             pool,
             index,
-            classes.filter(|class| has_free(class) && self.goes_first((pool, index), **class, place)),
+            classes.filter(|class| has_free(class) && self.has_priority((pool, index), **class, place)),
             count,
         )
     }

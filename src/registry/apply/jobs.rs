@@ -16,7 +16,7 @@ use crate::warm::TEAM_LABEL;
 use crate::worker::{AuditInfo, Cause, WorkerState};
 
 use super::entry::{Entry, validate_actor_and_reason};
-use super::leases::{LeaseEnding, superseded};
+use super::leases::{LeaseEnding, stale_lease_refusal};
 
 impl Entry<'_> {
     /// Builds the history row for the job whose lease is about to end. Returns `None` if the grant was cancelled before
@@ -27,9 +27,9 @@ impl Entry<'_> {
         }
         let worker = self.state.workers.get(id)?;
         let lease = worker.lease()?;
-        let gave_up = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
-        let asked = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| gave_up);
-        let end = match ending.audit.as_ref().or(asked) {
+        let was_preempted = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
+        let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
+        let end = match ending.audit.as_ref().or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
             None => JobEnd::of(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
@@ -55,17 +55,17 @@ impl Entry<'_> {
         (id, epoch): (&WorkerId, Token),
         secret: &SecretHash,
         job: Option<&JobId>,
-        more: &Labels,
+        new_labels: &Labels,
     ) -> Result<Outcome, Refusal> {
         self.require_level(limits::JOBS_LEVEL)?;
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
-        let lease = lease.ok_or_else(|| superseded(worker, epoch, secret))?;
+        let lease = lease.ok_or_else(|| stale_lease_refusal(worker, epoch, secret))?;
         // These labels cannot change, because permissions, caches and the return depend on them.
         let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
         let mut labels = Labels::clone(&lease.job_labels);
-        labels.extend(more.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
+        labels.extend(new_labels.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
         let job = job.unwrap_or(&lease.job).clone();
         if job != lease.job {
             labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());
@@ -110,8 +110,8 @@ impl Entry<'_> {
             // Evict expired visits first, then read-only ones: a reader can ask again and continue, but a shell would
             // be closed.
             let now = self.now();
-            let least = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
-            visits.remove(least.unwrap_or(0));
+            let evicted = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
+            visits.remove(evicted.unwrap_or(0));
         }
         visits.push(Visit { visitor: visitor.clone(), began: self.moment });
         self.state.visits.put(id.clone(), visits);

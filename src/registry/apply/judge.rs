@@ -21,7 +21,7 @@ use crate::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
 
 /// The result of evaluating a receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Judgement {
+pub(super) struct Evaluation {
     pub(super) verdict: Verdict,
     /// The evidence from the step, probe or measurement that decided the verdict.
     pub(super) evidence: Option<Evidence>,
@@ -51,8 +51,8 @@ pub(super) struct Criteria<'a> {
 }
 
 /// Evaluates a receipt against `criteria` and returns the verdict with its evidence.
-pub(super) fn judge(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Judgement {
-    let good = |verdict| Judgement { verdict, evidence: None, culprit: None, missed: criteria.missed };
+pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Evaluation {
+    let good = |verdict| Evaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
     if let Some(unclean) = unfinished_step(receipt, criteria) {
         return unclean;
@@ -62,34 +62,34 @@ pub(super) fn judge(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Judgem
     }
     let Assessment { first, missed } = criteria.spec.thresholds.assess(&receipt.measures, criteria.missed);
     let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| missed_threshold(miss, criteria)));
-    Judgement { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
+    Evaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
 /// Returns a failing result for the first required step whose post-condition was not observed, or `None` if all were.
-fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
+fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Evaluation> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
-        return Some(Judgement { verdict, evidence: None, culprit: None, missed: criteria.missed });
+        return Some(Evaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
-    let cut = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
-    let asked =
-        criteria.spec.plan.steps.iter().filter(|step| step.is_for(criteria.attempt, criteria.cause) && !cut(step));
+    let is_skipped = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
+    let required =
+        criteria.spec.plan.steps.iter().filter(|step| step.is_for(criteria.attempt, criteria.cause) && !is_skipped(step));
     // Fast path: if no step failed, each only has to be present, and most receipts list them in plan order.
-    let all_good = !receipt.steps.iter().any(is_bad);
+    let all_good = !receipt.steps.iter().any(step_failed);
     let mut next = receipt.steps.iter();
-    for step in asked {
+    for step in required {
         if all_good && next.next().is_some_and(|seen| *seen.name == *step.name) {
             continue;
         }
         // If the receipt lists a step twice, the worse result counts.
         let mut named = receipt.steps.iter().filter(|seen| *seen.name == *step.name);
         let first = named.clone().next();
-        let seen = named.find(|seen| is_bad(seen)).or(first);
-        if seen.is_none_or(is_bad) {
+        let seen = named.find(|seen| step_failed(seen)).or(first);
+        if seen.is_none_or(step_failed) {
             let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
             let verdict = Verdict::Unclean(unclean_reason(step));
-            return Some(Judgement { verdict, evidence, culprit, missed: criteria.missed });
+            return Some(Evaluation { verdict, evidence, culprit, missed: criteria.missed });
         }
     }
     None
@@ -97,14 +97,14 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
 
 /// Returns `true` if a step's post-condition was not observed, or if the step reports leftovers despite the
 /// observation.
-fn is_bad(seen: &StepView<'_>) -> bool {
+fn step_failed(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
 /// Returns a failing result for the first probe of the plan that did not pass, ignoring suspended probes.
-fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Judgement> {
-    let mut judged = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
-    judged.find_map(|probe| {
+fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Evaluation> {
+    let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
+    active.find_map(|probe| {
         let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
         let first = named.clone().next();
         let seen = named.find(|seen| seen.outcome != CheckOutcome::Passed).or(first);
@@ -118,7 +118,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Jud
         };
         let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
         let culprit = Some(Culprit::Probe(probe.name.clone()));
-        Some(Judgement { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
+        Some(Evaluation { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
     })
 }
 
@@ -139,17 +139,17 @@ fn unclean_reason(step: &PlanStep) -> MaintenanceReason {
 }
 
 /// Builds the result for a worker that missed a health threshold.
-fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Judgement {
+fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Evaluation {
     let verdict = if miss.unmeasured {
         Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "measures".into() })
     } else {
         Verdict::Unhealthy(miss.measure.reason())
     };
-    Judgement { verdict, evidence: Some(Evidence::new(miss.words)), culprit: None, missed: criteria.missed }
+    Evaluation { verdict, evidence: Some(Evidence::new(miss.words)), culprit: None, missed: criteria.missed }
 }
 
 /// Returns the receipt's bytes for storage, with each evidence text truncated to the size limit.
-pub(super) fn bounded(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
+pub(super) fn truncate_evidence(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
     let whole = receipt.bytes();
     if whole.len() < limits::EVIDENCE_BYTES_MAX {
         // The whole receipt is below the limit, so each of its texts is too.
@@ -169,7 +169,7 @@ mod tests {
     use crate::plan::{CheckReceipt, Measures, Receipt, StepOutcome, StepReceipt};
     use crate::time::Millis;
 
-    fn well(spec: &PoolSpec) -> Receipt {
+    fn passing_receipt(spec: &PoolSpec) -> Receipt {
         let step = |step: &PlanStep| StepReceipt {
             name: step.name.clone(),
             outcome: StepOutcome::Done,
@@ -200,37 +200,37 @@ mod tests {
         }
     }
 
-    const NOTHING: &Breakers = &Breakers::new();
+    const NO_BREAKERS: &Breakers = &Breakers::new();
 
     /// Returns the criteria for the first cleaning run after a return.
     fn criteria(spec: &PoolSpec) -> Criteria<'_> {
         let (stop_only, cause, missed) = (None, Cause::Returned, MissedThresholds::default());
-        Criteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NOTHING, missed }
+        Criteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NO_BREAKERS, missed }
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {
-        judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
+        evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
             .verdict
     }
 
     #[test]
-    fn what_was_not_observed_is_not_clean() {
+    fn unobserved_step_makes_receipt_unclean() {
         let spec = PoolSpec::default();
-        assert_eq!(verdict(&well(&spec), 1, &spec, None), Verdict::Clean);
+        assert_eq!(verdict(&passing_receipt(&spec), 1, &spec, None), Verdict::Clean);
         for place in 0..spec.plan.steps.len() {
-            let mut receipt = well(&spec);
+            let mut receipt = passing_receipt(&spec);
             receipt.steps[place].observed = false;
             assert!(matches!(verdict(&receipt, 1, &spec, None), Verdict::Unclean(_)));
             receipt.steps.remove(place);
             assert!(matches!(verdict(&receipt, 1, &spec, None), Verdict::Unclean(_)));
         }
-        assert!(matches!(verdict(&well(&spec), 2, &spec, None), Verdict::Unclean(_)));
+        assert!(matches!(verdict(&passing_receipt(&spec), 2, &spec, None), Verdict::Unclean(_)));
     }
 
     #[test]
     fn missing_and_bad_measures_are_not_healthy() {
         let spec = PoolSpec::default();
-        let mut receipt = well(&spec);
+        let mut receipt = passing_receipt(&spec);
         receipt.measures.memory_available_bytes = Some(1);
         assert_eq!(verdict(&receipt, 1, &spec, None), Verdict::Unhealthy(MaintenanceReason::MemoryLow));
         receipt.measures.memory_available_bytes = None;
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_is_well_only_when_it_passed() {
+    fn probe_must_pass_unless_suspended() {
         let mut spec = PoolSpec::default();
         let exec = crate::plan::ProbeAction::Exec { command: vec!["fit".into()], plugin: true };
         spec.plan.probes.push(crate::plan::Probe {
@@ -251,7 +251,7 @@ mod tests {
             success_threshold: 1,
             failure_threshold: 1,
         });
-        let mut receipt = well(&spec);
+        let mut receipt = passing_receipt(&spec);
         let name = std::sync::Arc::from("fit");
         let failed = Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: std::sync::Arc::clone(&name) });
         let unknown = Verdict::Unhealthy(MaintenanceReason::ProbeUnknown { name: std::sync::Arc::clone(&name) });
@@ -265,15 +265,15 @@ mod tests {
         ] {
             let (name, evidence) = (std::sync::Arc::clone(&name), Evidence::new("said so"));
             receipt.checks = vec![CheckReceipt { name, outcome, took: Millis(1), evidence: evidence.clone() }];
-            let judged = judge(EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
-            assert_eq!(judged.verdict, expected, "{outcome:?}");
-            assert_eq!(judged.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
-            assert_eq!(judged.culprit.is_some(), outcome != CheckOutcome::Passed);
+            let evaluation = evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
+            assert_eq!(evaluation.verdict, expected, "{outcome:?}");
+            assert_eq!(evaluation.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
+            assert_eq!(evaluation.culprit.is_some(), outcome != CheckOutcome::Passed);
             let open_since = Some(crate::time::LogTime(1));
             let breaker = crate::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);
             assert_eq!(
-                judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
+                evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
                 Verdict::Clean,
                 "it is suspended"
             );
@@ -281,36 +281,36 @@ mod tests {
     }
 
     #[test]
-    fn a_stronger_step_is_asked_for_once_the_gentler_failed() {
+    fn escalation_step_is_required_from_its_attempt_on() {
         let mut spec = PoolSpec::default();
         let last = spec.plan.steps.len() - 1;
         spec.plan.steps[last].from_attempt = 2;
-        let mut gentle = well(&spec);
+        let mut gentle = passing_receipt(&spec);
         gentle.steps.remove(last);
-        let judged = |attempt, cause| {
-            judge(EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
+        let evaluate = |attempt, cause| {
+            evaluate_receipt(EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
         };
-        assert_eq!(judged(1, Cause::Returned), Verdict::Clean);
-        assert!(matches!(judged(2, Cause::Returned), Verdict::Unclean(_)));
-        assert!(matches!(judged(1, Cause::Retry), Verdict::Unclean(_)), "a retry does everything at once");
+        assert_eq!(evaluate(1, Cause::Returned), Verdict::Clean);
+        assert!(matches!(evaluate(2, Cause::Returned), Verdict::Unclean(_)));
+        assert!(matches!(evaluate(1, Cause::Retry), Verdict::Unclean(_)), "a retry does everything at once");
     }
 
     #[test]
-    fn what_was_missed_is_remembered_whatever_else_decides() {
+    fn missed_thresholds_persist_across_verdicts() {
         let spec = PoolSpec::default();
-        let mut low = well(&spec);
+        let mut low = passing_receipt(&spec);
         low.measures.disk_free_permille = Some(19);
-        let judged = |receipt: &Receipt, missed| {
-            judge(EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
+        let evaluate = |receipt: &Receipt, missed| {
+            evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
         };
-        let missed = judged(&low, MissedThresholds::default()).missed;
+        let missed = evaluate(&low, MissedThresholds::default()).missed;
         assert!(!missed.is_empty());
-        let mut edge = well(&spec);
+        let mut edge = passing_receipt(&spec);
         edge.measures.disk_free_permille = Some(21);
-        assert_eq!(judged(&edge, missed).verdict, Verdict::Unhealthy(MaintenanceReason::DiskLow));
-        assert_eq!(judged(&edge, MissedThresholds::default()).verdict, Verdict::Clean);
+        assert_eq!(evaluate(&edge, missed).verdict, Verdict::Unhealthy(MaintenanceReason::DiskLow));
+        assert_eq!(evaluate(&edge, MissedThresholds::default()).verdict, Verdict::Clean);
         edge.steps[0].observed = false;
-        assert_eq!(judged(&edge, missed).missed, missed, "an unclean worker is not measured");
-        assert_eq!(judged(&well(&spec), missed).missed, MissedThresholds::default());
+        assert_eq!(evaluate(&edge, missed).missed, missed, "an unclean worker is not measured");
+        assert_eq!(evaluate(&passing_receipt(&spec), missed).missed, MissedThresholds::default());
     }
 }

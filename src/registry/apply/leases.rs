@@ -41,7 +41,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == *epoch && lease.secret == *secret);
         let Some(lease) = lease else {
-            return Err(superseded(worker, *epoch, secret));
+            return Err(stale_lease_refusal(worker, *epoch, secret));
         };
         if lease.interrupted {
             let deadline = worker.lease_ends_at().expect("a lease has an end");
@@ -64,7 +64,7 @@ impl Entry<'_> {
                 lease.renewed_at = Some(now);
             }
         });
-        self.release_request(request.as_ref());
+        self.schedule_outcome_expiry(request.as_ref());
         if claims {
             self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
         }
@@ -90,7 +90,7 @@ impl Entry<'_> {
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
         let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
         if !held {
-            return Err(superseded(worker, epoch, secret));
+            return Err(stale_lease_refusal(worker, epoch, secret));
         }
         let spec = self.spec(id);
         let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
@@ -126,7 +126,7 @@ impl Entry<'_> {
         // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
         self.count_lease(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
-        self.release_request(unclaimed.as_ref());
+        self.schedule_outcome_expiry(unclaimed.as_ref());
         // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
         self.state.change_worker(id, |worker| {
             worker.uses += 1;
@@ -152,7 +152,7 @@ impl Entry<'_> {
 
     /// Schedules the expiry of an acquire's recorded outcome, once its lease has been renewed for the first time or has
     /// ended.
-    fn release_request(&mut self, request: Option<&crate::id::RequestId>) {
+    fn schedule_outcome_expiry(&mut self, request: Option<&crate::id::RequestId>) {
         let Some(request) = request else { return };
         let until = self.now() + limits::REQUEST_LINGER;
         self.state.change_outcome(request, |row| {
@@ -164,7 +164,7 @@ impl Entry<'_> {
 }
 
 /// Builds the refusal for an outdated lease, which tells the caller what superseded it.
-pub(super) fn superseded(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
+pub(super) fn stale_lease_refusal(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
     let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
     if let Some(last) = worker.last_lease.as_ref().filter(|last| last.epoch == epoch && last.secret == *secret) {
         let end = LeaseEnd { job: last.job.clone(), cause: last.cause, return_id: last.return_id };

@@ -27,11 +27,11 @@ impl Entry<'_> {
         self.require_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
         while waiters < limits::ASKERS_PER_COMMAND_MAX
-            && let Some((waiter, workers)) = self.state.next_to_ask(pool)
+            && let Some((waiter, workers)) = self.state.next_preemption(pool)
         {
             for id in workers {
-                for part in self.state.whole_job(&id) {
-                    self.ask(&part, waiter);
+                for part in self.state.workers_of_same_acquire(&id) {
+                    self.preempt(&part, waiter);
                 }
                 self.state.set_asked(&id, Some(waiter));
             }
@@ -40,7 +40,7 @@ impl Entry<'_> {
         if waiters == 0 { Err(Refusal::NothingOwed) } else { Ok(Outcome::AskedToMakeWay { waiters }) }
     }
 
-    fn ask(&mut self, id: &WorkerId, waiter: WaiterId) {
+    fn preempt(&mut self, id: &WorkerId, waiter: WaiterId) {
         let worker = self.state.workers.get(id).expect("the index lists only workers that exist");
         let Some(lease) = worker.lease().filter(|_| worker.drain.is_none()) else { return };
         let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
@@ -53,23 +53,23 @@ impl Entry<'_> {
 
 impl State {
     /// Returns the next waiter for which jobs should be preempted, with the workers of those jobs.
-    pub(crate) fn next_to_ask(&self, pool: &PoolId) -> Option<(WaiterId, Vec<WorkerId>)> {
+    pub(crate) fn next_preemption(&self, pool: &PoolId) -> Option<(WaiterId, Vec<WorkerId>)> {
         let share = self.index.shares.get(pool).filter(|share| !share.yielding.is_empty())?;
-        let came_by = self.group().due_until()?.0.checked_sub(limits::MAKE_WAY_AFTER.0).map(crate::time::LogTime)?;
+        let queued_by = self.group().due_until()?.0.checked_sub(limits::MAKE_WAY_AFTER.0).map(crate::time::LogTime)?;
         // Do not preempt while free workers are about to be granted.
         if self.index.pending_grants.contains(pool) {
             return None;
         }
         let index = &self.index.pools[pool];
-        let hopeful = index.wait_queues.keys().filter(|key| index.first_in_turn(key).is_some());
-        let mut askers: Vec<_> =
-            hopeful.filter_map(|key| Some((share.first_asker(index, key, came_by)?, key))).collect();
-        askers.sort_unstable();
-        let mut asks = askers.into_iter().map(|((_, waiter), key)| (waiter, self.to_ask(pool, key)));
-        asks.find(|(_, workers)| !workers.is_empty())
+        let eligible = index.wait_queues.keys().filter(|key| index.first_in_turn(key).is_some());
+        let mut candidates: Vec<_> =
+            eligible.filter_map(|key| Some((share.first_asker(index, key, queued_by)?, key))).collect();
+        candidates.sort_unstable();
+        let mut preemptions = candidates.into_iter().map(|((_, waiter), key)| (waiter, self.preemption_victims(pool, key)));
+        preemptions.find(|(_, workers)| !workers.is_empty())
     }
 
-    fn to_ask(&self, pool: &PoolId, key: &QueueKey) -> Vec<WorkerId> {
+    fn preemption_victims(&self, pool: &PoolId, key: &QueueKey) -> Vec<WorkerId> {
         let (share, index) = (&self.index.shares[pool], &self.index.pools[pool]);
         let queue = &index.wait_queues[key];
         if let Some(name) = &key.0.0 {
@@ -84,13 +84,13 @@ impl State {
         // Free workers are already reserved for a multi-worker acquire, either this one or an earlier one.
         let free = if key.1 > 1 { index.fitting(queue)[StateKind::Available as usize] } else { 0 };
         let count = usize::try_from(u64::from(key.1).saturating_sub(free)).unwrap_or(0).max(1);
-        let names = share.to_ask(queue, count).into_iter();
+        let names = share.preemption_victims(queue, count).into_iter();
         names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()
     }
 
     /// Returns the worker and all others that were granted to the same acquire, since such a job cannot run on only
     /// some of them.
-    fn whole_job(&self, id: &WorkerId) -> Vec<WorkerId> {
+    fn workers_of_same_acquire(&self, id: &WorkerId) -> Vec<WorkerId> {
         let grant =
             |id: &WorkerId| self.workers.get(id)?.lease().map(|lease| (lease.granted, lease.secret, &lease.job));
         let (epoch, near) = (self.workers.get(id).map_or(0, |worker| worker.token.0), u64::from(limits::COUNT_MAX));

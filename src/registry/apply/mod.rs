@@ -83,7 +83,7 @@ pub struct Applied {
 pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) -> Applied {
     assert!(revision > state.revision, "entries are applied in the order of the log, each once");
     let before = state.log_time();
-    advance(state, term, frame);
+    advance_log_time(state, term, frame);
     state.revision = revision;
     state.age();
     let mut entry = Entry::new(state, revision, term, frame.wall_ms, frame.requests.len());
@@ -104,7 +104,7 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
 
 /// Advances log time, and starts a grace period after an election or a gap. While replicas disagree, no lease can be
 /// renewed and no run reported, so log time is frozen, as it is without a quorum.
-fn advance(state: &mut State, term: u64, frame: &Frame) {
+fn advance_log_time(state: &mut State, term: u64, frame: &Frame) {
     let group = state.edit_group();
     if frame.term == term {
         if group.diverged.is_none() {

@@ -61,18 +61,18 @@ pub struct ClockBehind {
 /// Returns [`ClockBehind`] and leaves the state unchanged if the wall clock is behind the state's newest entry.
 pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     let newest = state.group().wall_ms;
-    let Some(since) = new.wall_ms.checked_sub(newest) else {
+    let Some(elapsed_ms) = new.wall_ms.checked_sub(newest) else {
         return Err(ClockBehind { by: Millis(newest - new.wall_ms) });
     };
-    let later = Millis(since).plus(limits::RESTORED_TIME);
-    begin(state, new, since, later);
+    let shift = Millis(elapsed_ms).plus(limits::RESTORED_TIME);
+    advance_counters(state, new, elapsed_ms, shift);
     state.age();
     forget_requests(state);
     let (revision, term) = (state.revision, state.group().term);
     let mut entry = Entry::new(state, revision, term, new.wall_ms, 0);
     // Ignore the refusal if the old cluster already had this feature level.
     drop(entry.raise_feature_level(limits::FEATURE_LEVEL));
-    entry.postpone_deadlines(later);
+    entry.postpone_deadlines(shift);
     entry.end_all_sessions();
     entry.renew_etags();
     entry.serve_unsettled();
@@ -81,9 +81,9 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
 }
 
 /// Raises the revision, term, log time and token counter, and records where the new cluster begins.
-fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
+fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift: Millis) {
     let raised = |from: u64, by: u64, per_millisecond: u64| {
-        from.saturating_add(by).saturating_add(since.saturating_mul(per_millisecond))
+        from.saturating_add(by).saturating_add(elapsed_ms.saturating_mul(per_millisecond))
     };
     let last = new.revision.max(state.revision);
     let revision = Revision(raised(last.0, limits::RESTORED_REVISIONS, limits::REVISIONS_PER_MILLISECOND));
@@ -91,7 +91,7 @@ fn begin(state: &mut State, new: &NewCluster, since: u64, later: Millis) {
     let group = state.edit_group();
     group.cluster = Some(new.id.clone());
     group.voters = [new.replica].into();
-    group.log_time = group.log_time + later;
+    group.log_time = group.log_time + shift;
     group.wall_ms = new.wall_ms;
     group.term = raised(group.term.max(new.term), limits::RESTORED_TERMS, 1);
     let tokens_per_millisecond = 1 << limits::TOKENS_PER_MILLISECOND_BITS;
@@ -148,13 +148,13 @@ impl Entry<'_> {
         }
     }
 
-    fn postpone_deadlines(&mut self, later: Millis) {
+    fn postpone_deadlines(&mut self, shift: Millis) {
         let now = self.now();
         let workers: Vec<WorkerId> = self.state.workers.iter().map(|(id, _)| id.clone()).collect();
         for worker in workers {
-            self.state.change_worker(&worker, |worker| postpone(worker, now, later));
+            self.state.change_worker(&worker, |worker| postpone(worker, now, shift));
         }
-        let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + later));
+        let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + shift));
         let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
         for (account, expires_at) in accounts {
             self.state.limit_account(&account, Some(expires_at));
@@ -164,26 +164,26 @@ impl Entry<'_> {
 
 /// Shifts a worker's deadlines by `shift`. Connected workers without a lease get their deadlines later, when their
 /// sessions end.
-fn postpone(worker: &mut Worker, now: LogTime, later: Millis) {
+fn postpone(worker: &mut Worker, now: LogTime, shift: Millis) {
     if let Some(drain) = &mut worker.drain {
-        drain.deadline = drain.deadline + later;
+        drain.deadline = drain.deadline + shift;
     }
     let drained = worker.drain.as_ref().map_or(LogTime::MAX, |drain| drain.deadline);
     match &mut worker.state {
         WorkerState::Busy(lease) => {
             // The request's outcome has been deleted, and another request may reuse its ID.
             lease.request = None;
-            lease.ends_by = lease.ends_by + later;
+            lease.ends_by = lease.ends_by + shift;
             // The holder may have renewed the lease for its whole time to live just before the old cluster was lost.
             let kept = now + lease.ttl.max(limits::INHERITED_LEASE_MIN);
             lease.deadline = kept.min(lease.ends_by).min(drained);
         }
-        WorkerState::Maintenance(rests) => {
-            rests.retry_at = rests.retry_at.map(|at| at + later);
-            rests.lost_at = rests.lost_at.map(|at| at + later);
+        WorkerState::Maintenance(maintenance) => {
+            maintenance.retry_at = maintenance.retry_at.map(|at| at + shift);
+            maintenance.lost_at = maintenance.lost_at.map(|at| at + shift);
         }
-        WorkerState::Lost { give_up_at } => *give_up_at = *give_up_at + later,
-        WorkerState::Retired { remove_at, .. } => *remove_at = *remove_at + later,
+        WorkerState::Lost { give_up_at } => *give_up_at = *give_up_at + shift,
+        WorkerState::Retired { remove_at, .. } => *remove_at = *remove_at + shift,
         WorkerState::Cleaning(_) | WorkerState::Ready { .. } | WorkerState::Available { .. } => {}
     }
 }

@@ -27,7 +27,7 @@ use crate::worker::{
 use super::cleaning::ReturnStart;
 use super::entry::{Entry, StepDetail, validate_actor_and_reason};
 use super::leases::LeaseEnding;
-use super::pools::judge_etag;
+use super::pools::check_etag;
 
 impl Entry<'_> {
     pub(super) fn operate(
@@ -41,33 +41,33 @@ impl Entry<'_> {
         validate_actor_and_reason(actor, reason)?;
         let id = &self.state.shared_name(id);
         let worker = self.worker(id)?;
-        judge_etag(etag, worker.generation)?;
-        judge_lease(worker, operation)?;
-        if !allowed(worker, operation) {
+        check_etag(etag, worker.generation)?;
+        check_lease_condition(worker, operation)?;
+        if !is_allowed(worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
         self.state.change_worker(id, |worker| worker.generation += 1);
-        self.carry_out(id, operation, audit);
+        self.execute_operation(id, operation, audit);
         let worker = self.state.workers.get(id).expect("no operation removes a row");
         let (generation, state) = (worker.generation, worker.state.kind());
         Ok(Outcome::Operated { worker: id.clone(), generation, state })
     }
 
-    fn carry_out(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
+    fn execute_operation(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
         match operation {
             Operation::Cordon => self.cordon(id, audit),
             Operation::Uncordon => self.uncordon(id, audit),
             Operation::Drain { within, then } => self.drain(id, *within, *then, audit),
-            Operation::Maintain { now } => self.send(id, Then::Maintenance, *now, audit),
-            Operation::Retire { now } => self.send(id, Then::Retired, *now, audit),
-            Operation::Hold { now } => self.send(id, Then::Held, *now, audit),
+            Operation::Maintain { now } => self.request_move(id, Then::Maintenance, *now, audit),
+            Operation::Retire { now } => self.request_move(id, Then::Retired, *now, audit),
+            Operation::Hold { now } => self.request_move(id, Then::Held, *now, audit),
             Operation::Resume => self.resume(id, audit),
             Operation::Release => {
                 self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.released = Some(audit.clone())));
                 self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
             }
-            Operation::OfLease { operation, .. } => self.carry_out(id, operation, audit),
+            Operation::OfLease { operation, .. } => self.execute_operation(id, operation, audit),
         }
     }
 
@@ -117,7 +117,7 @@ impl Entry<'_> {
 
     /// Moves a worker to Maintenance, Retired or a hold. If it is leased or being cleaned, the move is deferred until
     /// cleaning ends. `now` ends the lease immediately.
-    fn send(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
+    fn request_move(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
         let working = busy || self.state.workers.get(id).is_some_and(|worker| worker.cleaning().is_some());
@@ -193,10 +193,10 @@ impl Entry<'_> {
 }
 
 /// Refuses an operation that is conditional on a lease which no longer holds the worker.
-fn judge_lease(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
+fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
     let Operation::OfLease { epoch, operation } = operation else { return Ok(()) };
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {
-        return judge_lease(worker, operation);
+        return check_lease_condition(worker, operation);
     }
     let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
     let job = worker.lease().map(|lease| lease.job.clone());
@@ -204,16 +204,16 @@ fn judge_lease(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
 }
 
 /// Returns `true` if the worker's state allows the operation.
-fn allowed(worker: &Worker, operation: &Operation) -> bool {
+fn is_allowed(worker: &Worker, operation: &Operation) -> bool {
     let kind = worker.state.kind();
-    let living = kind != StateKind::Retired;
+    let not_retired = kind != StateKind::Retired;
     match operation {
         Operation::Cordon
         | Operation::Uncordon
         | Operation::Drain { .. }
         | Operation::Maintain { .. }
         | Operation::Retire { .. }
-        | Operation::Hold { .. } => living,
+        | Operation::Hold { .. } => not_retired,
         Operation::Resume => {
             let pending = matches!(kind, StateKind::Busy | StateKind::Cleaning) && worker.pending_move.is_some();
             kind == StateKind::Maintenance || pending
@@ -227,6 +227,6 @@ fn allowed(worker: &Worker, operation: &Operation) -> bool {
             | WorkerState::Busy(..)
             | WorkerState::Maintenance(..) => false,
         },
-        Operation::OfLease { operation, .. } => allowed(worker, operation),
+        Operation::OfLease { operation, .. } => is_allowed(worker, operation),
     }
 }

@@ -68,7 +68,7 @@ impl Entry<'_> {
         violations.refuse()?;
         validate_actor_and_reason(actor, "")?;
         self.require_level(spec.feature_level())?;
-        judge_spec(spec)?;
+        validate_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
         }
@@ -96,10 +96,10 @@ impl Entry<'_> {
         actor: &Arc<str>,
     ) -> Result<Outcome, Refusal> {
         let pool = self.pool(id)?;
-        judge_etag(etag, pool.generation)?;
+        check_etag(etag, pool.generation)?;
         validate_actor_and_reason(actor, "")?;
         self.require_level(spec.feature_level())?;
-        judge_spec(spec)?;
+        validate_spec(spec)?;
         let (old, before) = (pool.generation, pool.spec.clone());
         if *before == *spec {
             return Ok(Outcome::PoolSaved { pool: id.clone(), generation: old });
@@ -114,18 +114,18 @@ impl Entry<'_> {
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed_breakers(id, &before, actor);
-        let (was, is) = (&before.placement.sharing, &spec.placement.sharing);
-        if was.account_label() != is.account_label() {
+        let (old_sharing, new_sharing) = (&before.placement.sharing, &spec.placement.sharing);
+        if old_sharing.account_label() != new_sharing.account_label() {
             self.state.forget_usage(id);
         }
-        if was != is {
+        if old_sharing != new_sharing {
             self.state.reshare(id);
         }
         if before.plan.root() != spec.plan.root() {
             self.recheck_for_root(id, &before);
         }
-        if was != is {
-            self.release_kept(id);
+        if old_sharing != new_sharing {
+            self.release_reserved(id);
         }
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
@@ -133,7 +133,7 @@ impl Entry<'_> {
     /// Closes a pool and starts removing its waiters and retired workers. `due` proposes further batches until it is
     /// empty.
     pub(super) fn delete_pool(&mut self, id: &PoolId, etag: Option<u64>, actor: &Arc<str>) -> Result<Outcome, Refusal> {
-        judge_etag(etag, self.pool(id)?.generation)?;
+        check_etag(etag, self.pool(id)?.generation)?;
         validate_actor_and_reason(actor, "")?;
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let living = index.counts.iter().sum::<u64>() - index.counts[StateKind::Retired as usize];
@@ -141,7 +141,7 @@ impl Entry<'_> {
             return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: living });
         }
         self.state.close_pool(id, actor.clone());
-        self.empty(id);
+        self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
@@ -149,13 +149,13 @@ impl Entry<'_> {
     pub(super) fn empty_pool(&mut self, id: &PoolId) -> Result<Outcome, Refusal> {
         let pool = self.state.pools.get(id).filter(|pool| pool.closed.is_some());
         pool.ok_or(Refusal::NothingOwed)?;
-        self.empty(id);
+        self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
     /// Removes a deleted pool's waiters, workers and job keys up to this entry's budget, and the pool itself once it is
     /// empty.
-    fn empty(&mut self, id: &PoolId) {
+    fn remove_pool_contents(&mut self, id: &PoolId) {
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let waiters = index.wait_queues.values().flat_map(|queue| &queue.waiters).map(|(_, id)| *id);
         let waiters: Vec<_> = waiters.take(self.endings_left).collect();
@@ -168,7 +168,7 @@ impl Entry<'_> {
         let rows: Vec<_> = rows.map(|(worker, _)| worker.clone()).take(self.endings_left).collect();
         self.endings_left -= rows.len();
         for worker in rows {
-            self.drop_row(&worker);
+            self.remove_retired_worker(&worker);
         }
         self.forget_job_keys(id);
         let index = self.state.index.pools.get(id).expect("every pool has an index");
@@ -180,7 +180,7 @@ impl Entry<'_> {
     }
 
     /// Removes a Retired worker's row.
-    pub(super) fn drop_row(&mut self, id: &WorkerId) {
+    pub(super) fn remove_retired_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
         self.emit_row_event(&worker, None, StepDetail::default());
@@ -189,14 +189,14 @@ impl Entry<'_> {
 }
 
 /// Refuses the command if the caller presented an etag other than the current one.
-pub(super) fn judge_etag(presented: Option<u64>, current: u64) -> Result<(), Refusal> {
+pub(super) fn check_etag(presented: Option<u64>, current: u64) -> Result<(), Refusal> {
     match presented {
         Some(presented) if presented != current => Err(Refusal::EtagMismatch { presented, current }),
         Some(_) | None => Ok(()),
     }
 }
 
-fn judge_spec(spec: &PoolSpec) -> Result<(), Refusal> {
+fn validate_spec(spec: &PoolSpec) -> Result<(), Refusal> {
     let violations = spec.violations();
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }

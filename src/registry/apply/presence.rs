@@ -31,9 +31,9 @@ pub(super) enum RegistrationKind {
     /// The worker is not registered yet.
     New,
     /// The worker belongs to this agent and is not Retired.
-    Own,
+    Existing,
     /// The worker belongs to this agent and was retired because it was lost.
-    Again,
+    Revived,
     /// The worker belonged to another agent and was released. It keeps its cordon, any declaration that it is broken,
     /// its etag and the record of its last lease.
     Takeover,
@@ -41,7 +41,7 @@ pub(super) enum RegistrationKind {
 
 impl Entry<'_> {
     /// Determines how a reported worker joins the session, or why it is refused.
-    pub(super) fn judge_presence(
+    pub(super) fn classify_registration(
         &self,
         open: &OpenSession,
         presence: &WorkerPresence,
@@ -58,8 +58,8 @@ impl Entry<'_> {
         let retired = if let WorkerState::Retired { reason, .. } = &worker.state { Some(*reason) } else { None };
         if worker.agent == open.agent {
             return match retired {
-                None => Ok(RegistrationKind::Own),
-                Some(RetiredReason::Lost) => Ok(RegistrationKind::Again),
+                None => Ok(RegistrationKind::Existing),
+                Some(RetiredReason::Lost) => Ok(RegistrationKind::Revived),
                 Some(RetiredReason::Operator | RetiredReason::Spent | RetiredReason::DoNotReuse) => {
                     Err(Refusal::WorkerRetired { worker: id.clone() })
                 }
@@ -83,7 +83,7 @@ impl Entry<'_> {
     }
 
     /// Adds a reported worker to the session and returns its resulting state.
-    pub(super) fn present(
+    pub(super) fn attach_worker(
         &mut self,
         open: &OpenSession,
         presence: &WorkerPresence,
@@ -91,23 +91,23 @@ impl Entry<'_> {
         rebooted: bool,
     ) -> Result<StateKind, Refusal> {
         let id = &self.state.shared_name(&presence.worker);
-        let door = match self.judge_presence(open, presence) {
-            Ok(door) => door,
+        let registration = match self.classify_registration(open, presence) {
+            Ok(registration) => registration,
             Err(refusal) => {
                 self.attach_retired(open, id, session);
                 return Err(refusal);
             }
         };
-        match door {
+        match registration {
             RegistrationKind::New => self.register(id, open, presence, session),
-            RegistrationKind::Own => {
+            RegistrationKind::Existing => {
                 self.relabel(id, presence);
-                self.take_up(id, presence, session, rebooted);
+                self.reattach(id, presence, session, rebooted);
             }
-            RegistrationKind::Again | RegistrationKind::Takeover => {
+            RegistrationKind::Revived | RegistrationKind::Takeover => {
                 let moment = self.moment;
                 let owner = self.state.workers.get(id).expect("the registration check has found the row").agent.clone();
-                if door == RegistrationKind::Takeover {
+                if registration == RegistrationKind::Takeover {
                     self.state.give_worker(id, &open.agent);
                 }
                 self.state.change_worker(id, |worker| {
@@ -115,7 +115,7 @@ impl Entry<'_> {
                     worker.edit_rare(|rare| rare.released = None);
                     worker.pending_move = None;
                     worker.reset_retries();
-                    if door == RegistrationKind::Takeover {
+                    if registration == RegistrationKind::Takeover {
                         worker.registered = moment.stamp();
                         worker.last_used_at = moment.at;
                         worker.uses = 0;
@@ -190,7 +190,7 @@ impl Entry<'_> {
         if !same {
             let class = self.state.class_of(&id.pool, &presence.labels);
             self.state.change_worker(id, |worker| worker.class = class);
-            self.release_unfit(&id.pool);
+            self.release_after_relabel(&id.pool);
         }
         if annotated || !same {
             self.emit_worker_note(id, Note::LabelsChanged { before });
@@ -198,8 +198,8 @@ impl Entry<'_> {
     }
 
     /// Attaches a known worker to its agent's new session and resumes it from its current state.
-    fn take_up(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
-        let silent = self.state.change_worker(id, |worker| {
+    fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
+        let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare(|rare| rare.released = None);
             worker.session.replace(session).is_none()
         });
@@ -211,7 +211,7 @@ impl Entry<'_> {
             }
             StateKind::Available => self.serve_waiter(id),
             StateKind::Ready | StateKind::Retired => {}
-            StateKind::Busy => self.take_up_lease(id, presence, session, silent),
+            StateKind::Busy => self.reattach_lease(id, presence, session, was_silent),
             StateKind::Maintenance => self.state.change_worker(id, |worker| {
                 if let WorkerState::Maintenance(maintenance) = &mut worker.state {
                     maintenance.lost_at = None;
@@ -224,7 +224,7 @@ impl Entry<'_> {
     }
 
     /// Ends those leases inherited from before a restore whose workers the agent no longer reports.
-    pub(super) fn end_unnamed_leases(&mut self, awaited: &[WorkerId]) {
+    pub(super) fn end_unreported_leases(&mut self, awaited: &[WorkerId]) {
         for id in awaited {
             let worker = self.state.workers.get(id).expect("a session removes no row");
             if worker.agent_silent() {
@@ -234,12 +234,12 @@ impl Entry<'_> {
     }
 
     /// Reconciles a worker's lease with the report of its reconnected agent, which may say that the job is gone.
-    fn take_up_lease(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, silent: bool) {
+    fn reattach_lease(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, was_silent: bool) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("the caller has seen that it is Busy");
         let (epoch, interrupted): (Token, bool) = (lease.epoch, lease.interrupted);
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
-        if silent {
+        if was_silent {
             self.emit_worker_note(id, Note::AgentBack { epoch, session });
         }
         let superseded = presence.epoch != Some(epoch) && self.state.is_inherited(epoch);

@@ -35,7 +35,7 @@ use crate::worker::Worker;
 use super::entry::Entry;
 
 /// The result of looking up a marked request in the table of recorded outcomes.
-enum Admission {
+enum RequestLookup {
     /// The request was already executed, and this is its original response.
     Answered(Result<Outcome, Refusal>),
     /// The request must be executed and its outcome recorded.
@@ -48,14 +48,14 @@ impl Entry<'_> {
     /// Executes one request, or returns its recorded response if it is a retry.
     pub(super) fn serve(&mut self, request: &Request) -> Result<Outcome, Refusal> {
         let command = &request.command;
-        self.judge_group(command)?;
+        self.check_cluster_writable(command)?;
         let Some(mark) = request.mark.as_ref().filter(|_| keeps_outcome(command)) else {
             return self.execute(command, None);
         };
-        match self.judge_mark(mark, command)? {
-            Admission::Answered(answer) => answer,
-            Admission::Unrecorded => self.execute(command, None),
-            Admission::Recorded => {
+        match self.look_up_request(mark, command)? {
+            RequestLookup::Answered(answer) => answer,
+            RequestLookup::Unrecorded => self.execute(command, None),
+            RequestLookup::Recorded => {
                 let result = self.execute(command, Some(mark));
                 self.record(mark, &result);
                 result
@@ -65,7 +65,7 @@ impl Entry<'_> {
 
     /// Refuses all commands but `Bootstrap` and `Tick` before bootstrap, and all but `ReportDigest` and `Tick` while
     /// replicas disagree.
-    fn judge_group(&self, command: &Command) -> Result<(), Refusal> {
+    fn check_cluster_writable(&self, command: &Command) -> Result<(), Refusal> {
         let group = self.state.group();
         if group.cluster.is_none() && !matches!(command, Command::Bootstrap(_) | Command::Tick) {
             return Err(Refusal::NotBootstrapped);
@@ -78,29 +78,29 @@ impl Entry<'_> {
         }
     }
 
-    fn judge_mark(&mut self, mark: &RequestMark, command: &Command) -> Result<Admission, Refusal> {
+    fn look_up_request(&mut self, mark: &RequestMark, command: &Command) -> Result<RequestLookup, Refusal> {
         let request = || mark.id.clone();
-        judge_id(&mark.id)?;
-        if self.answered(&mark.id) || matches!(&mark.id, RequestId::Numbered { seq, .. } if *seq < mark.answered_below)
+        validate_request_id(&mark.id)?;
+        if self.is_acknowledged(&mark.id) || matches!(&mark.id, RequestId::Numbered { seq, .. } if *seq < mark.answered_below)
         {
             return Err(Refusal::RequestTooOld { request: request() });
         }
         if let Some(row) = self.state.outcome(&mark.id).filter(|row| row.lives_until >= self.now()) {
             if row.identity.is_some_and(|identity| identity != mark.identity) {
-                return Err(self.reused(mark));
+                return Err(self.refuse_reused_id(mark));
             }
             let (answer, first) = (self.state.first_answer(&mark.id, row), row.revision);
             self.first = Some(first);
-            return Ok(Admission::Answered(answer));
+            return Ok(RequestLookup::Answered(answer));
         }
         if mark.not_after < self.now() {
             return Err(Refusal::RequestTooOld { request: request() });
         }
         self.check_request_window(&mark.id, mark.not_after)?;
-        match self.judge_room(&mark.id, mark.answered_below) {
-            Ok(()) => Ok(Admission::Recorded),
-            Err(Refusal::TooManyOutcomes { limit }) if limit == limits::OUTCOMES_MAX as u64 && frees(command) => {
-                Ok(Admission::Unrecorded)
+        match self.check_outcome_capacity(&mark.id, mark.answered_below) {
+            Ok(()) => Ok(RequestLookup::Recorded),
+            Err(Refusal::TooManyOutcomes { limit }) if limit == limits::OUTCOMES_MAX as u64 && releases_resources(command) => {
+                Ok(RequestLookup::Unrecorded)
             }
             Err(refusal) => Err(refusal),
         }
@@ -108,7 +108,7 @@ impl Entry<'_> {
 
     /// Returns the refusal for an ID that another request already used. For a retry, this also extends the row's life
     /// to the end of the retry window, so that an earlier copy cannot find the ID free.
-    fn reused(&mut self, mark: &RequestMark) -> Refusal {
+    fn refuse_reused_id(&mut self, mark: &RequestMark) -> Refusal {
         let row = self.state.outcome(&mark.id).expect("the caller has found the row");
         let longer = row.lives_until < mark.not_after && self.check_request_window(&mark.id, mark.not_after).is_ok();
         if mark.retry && longer {
@@ -125,8 +125,8 @@ impl Entry<'_> {
     }
 
     /// Refuses a request if the outcome table, or its client's share of it, is full.
-    pub(super) fn judge_room(&self, id: &RequestId, answered_below: u64) -> Result<(), Refusal> {
-        judge_id(id)?;
+    pub(super) fn check_outcome_capacity(&self, id: &RequestId, answered_below: u64) -> Result<(), Refusal> {
+        validate_request_id(id)?;
         if let RequestId::Numbered { client, .. } = id
             && let Some(row) = self.state.clients.get(client)
             && row.rows >= limits::OUTCOMES_PER_CLIENT_MAX as u64
@@ -143,7 +143,7 @@ impl Entry<'_> {
     }
 
     /// Returns `true` if the client has acknowledged the response to this request.
-    pub(super) fn answered(&self, id: &RequestId) -> bool {
+    pub(super) fn is_acknowledged(&self, id: &RequestId) -> bool {
         match id {
             RequestId::Numbered { client, seq } => {
                 self.state.clients.get(client).is_some_and(|row| *seq < row.answered_below)
@@ -163,7 +163,7 @@ impl Entry<'_> {
         };
         let Some(record) = record else { return };
         if let RequestId::Numbered { client, .. } = &mark.id {
-            self.forget_answered(client, mark);
+            self.remove_acknowledged_outcomes(client, mark);
         }
         // Keep the row until the waiter ends or the grant is renewed, since the client may not have its response before
         // then.
@@ -176,7 +176,7 @@ impl Entry<'_> {
     }
 
     /// Deletes the outcomes that the client has acknowledged, and records the highest acknowledgment.
-    fn forget_answered(&mut self, client: &crate::id::ClientId, mark: &RequestMark) {
+    fn remove_acknowledged_outcomes(&mut self, client: &crate::id::ClientId, mark: &RequestMark) {
         self.state.change_client(client, |row| {
             row.answered_below = row.answered_below.max(mark.answered_below);
             row.lives_until = row.lives_until.max(mark.not_after);
@@ -246,7 +246,7 @@ fn lease_end(worker: &Worker, epoch: Token) -> Option<LeaseEnd> {
 }
 
 /// Returns `true` if the command ends a lease or a waiter. Such commands execute even if the outcome table is full.
-const fn frees(command: &Command) -> bool {
+const fn releases_resources(command: &Command) -> bool {
     matches!(command, Command::BeginReturn { .. } | Command::CancelAcquire { .. })
 }
 
@@ -342,7 +342,7 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
 }
 
 /// Validates a request ID, which must not contain the zero byte that terminates it in a row key.
-fn judge_id(id: &RequestId) -> Result<(), Refusal> {
+fn validate_request_id(id: &RequestId) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     match id {
         RequestId::Numbered { client, .. } => violations.name("request_id", client.as_str(), limits::ID_BYTES_MAX),

@@ -19,7 +19,7 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{Criteria, Judgement, bounded, evaluate_receipt};
+use super::judge::{Criteria, Evaluation, truncate_evidence, evaluate_receipt};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
@@ -83,10 +83,10 @@ impl Entry<'_> {
         }
         let cleaning = open_run(worker, run)?;
         let (encoded, receipt) = (receipt, receipt.view());
-        judge_size(receipt)?;
+        validate_receipt_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
-        let Judgement { verdict, evidence, culprit, missed } = evaluate_receipt(receipt, self.criteria(worker, cleaning));
+        let Evaluation { verdict, evidence, culprit, missed } = evaluate_receipt(receipt, self.criteria(worker, cleaning));
         let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
@@ -94,7 +94,7 @@ impl Entry<'_> {
             self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.suspected = false));
         }
         let evidence = evidence.map(|evidence| crate::plan::Evidence::new(evidence.0));
-        let report = Some(RunReport { receipt, kept: bounded(encoded), digest });
+        let report = Some(RunReport { receipt, kept: truncate_evidence(encoded), digest });
         if let Some(declared) = declared {
             self.declare(id, &open, declared);
         }
@@ -142,12 +142,12 @@ impl Entry<'_> {
         }
     }
 
-    fn close_by_report(&mut self, id: &WorkerId, closing: RunResult<'_>) {
-        match closing.verdict.clone() {
-            Verdict::Clean => self.cleaned(id, closing),
-            Verdict::Stopped => self.cleaning_failed(id, MaintenanceReason::DeclaredBroken, closing),
-            Verdict::Unclean(reason) => self.run_failed(id, reason, closing),
-            Verdict::Unhealthy(reason) => self.cleaning_failed(id, reason, closing),
+    fn close_by_report(&mut self, id: &WorkerId, run_result: RunResult<'_>) {
+        match run_result.verdict.clone() {
+            Verdict::Clean => self.cleaned(id, run_result),
+            Verdict::Stopped => self.cleaning_failed(id, MaintenanceReason::DeclaredBroken, run_result),
+            Verdict::Unclean(reason) => self.run_failed(id, reason, run_result),
+            Verdict::Unhealthy(reason) => self.cleaning_failed(id, reason, run_result),
             verdict @ (Verdict::TimedOut | Verdict::Replaced | Verdict::Lost | Verdict::Overtaken) => {
                 unreachable!("no receipt is judged {verdict}")
             }
@@ -163,14 +163,14 @@ impl Entry<'_> {
         // may be responsible.
         let (began, ended) =
             worker.last_lease.as_ref().map_or((Token(0), Token(u64::MAX)), |last| (last.epoch, last.return_id));
-        let had_one = |worker: &Worker| {
+        let had_overlapping_lease = |worker: &Worker| {
             let ran_since = worker.last_lease.as_ref().is_some_and(|last| last.return_id > began);
             ran_since && worker.closed.as_ref().is_none_or(|closed| closed.run < ended)
         };
         let (mut free, mut busy) = (Vec::new(), Vec::new());
         for sibling in self.state.workers_of(agent).filter(|sibling| sibling.id != *id) {
             match sibling.state.kind() {
-                StateKind::Ready | StateKind::Available if had_one(sibling) => free.push(sibling.id.clone()),
+                StateKind::Ready | StateKind::Available if had_overlapping_lease(sibling) => free.push(sibling.id.clone()),
                 StateKind::Busy if !sibling.suspected() && sibling.token < ended => {
                     busy.push((sibling.id.clone(), sibling.token))
                 }
@@ -207,12 +207,12 @@ impl Entry<'_> {
 }
 
 /// Refuses a receipt that is too large to store.
-fn judge_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
+fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    let most = limits::RECEIPT_ENTRIES_MAX;
-    violations.at_most("receipt.steps", receipt.steps.len(), most);
-    violations.at_most("receipt.checks", receipt.checks.len(), most);
-    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), most);
+    let limit = limits::RECEIPT_ENTRIES_MAX;
+    violations.at_most("receipt.steps", receipt.steps.len(), limit);
+    violations.at_most("receipt.checks", receipt.checks.len(), limit);
+    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), limit);
     let names = receipt.steps.iter().map(|step| step.name.len());
     let longest = names.chain(receipt.checks.iter().map(|check| check.name.len())).max().unwrap_or(0);
     violations.at_most("receipt.names", longest, limits::ID_BYTES_MAX);

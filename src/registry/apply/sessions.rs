@@ -25,7 +25,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     pub(super) fn open_session(&mut self, open: &OpenSession) -> Result<Outcome, Refusal> {
-        judge(open)?;
+        validate_open(open)?;
         let account = self.state.accounts.get(&AccountId::of_agent(&open.agent));
         if account.is_some_and(|account| account.secret != open.key) {
             return Err(Refusal::AgentKeyMismatch { agent: open.agent.clone() });
@@ -36,9 +36,9 @@ impl Entry<'_> {
             let same = agent.incarnation == open.incarnation && agent.opening == opening && agent.key == open.key;
             if let Some(session) = agent.session.filter(|_| same) {
                 self.first = Some(agent.opened.revision);
-                return Ok(self.session_answer(open, session));
+                return Ok(self.repeated_open_outcome(open, session));
             }
-            judge_agent(agent, open)?;
+            check_agent_identity(agent, open)?;
         }
         let awaited = self.state.workers_of(&open.agent).filter(|worker| self.state.awaits_agent(worker));
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
@@ -54,29 +54,29 @@ impl Entry<'_> {
         self.note(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
         let named: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
-            for worker in self.served_in(&open.agent, replaced) {
+            for worker in self.workers_in_session(&open.agent, replaced) {
                 if !named.contains(&worker) {
                     self.detach(&worker);
                 }
             }
         }
         let register = |presence| {
-            let result = self.present(open, presence, session, rebooted);
+            let result = self.attach_worker(open, presence, session, rebooted);
             Registration { worker: presence.worker.clone(), result }
         };
         let workers = open.workers.iter().map(register).collect();
-        self.end_unnamed_leases(&awaited);
+        self.end_unreported_leases(&awaited);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }
 
     /// Reconstructs the response to a repeated request to open a session.
-    fn session_answer(&self, open: &OpenSession, session: SessionId) -> Outcome {
+    fn repeated_open_outcome(&self, open: &OpenSession, session: SessionId) -> Outcome {
         let revision = self.state.agents.get(&open.agent).map_or_else(Default::default, |agent| agent.opened.revision);
         let answer = |presence: &crate::command::WorkerPresence| {
             let worker = self.state.workers.get(&presence.worker);
             let result = match worker.filter(|worker| worker.session == Some(session)) {
                 Some(worker) => Ok(worker.state.kind()),
-                None => match self.judge_presence(open, presence) {
+                None => match self.classify_registration(open, presence) {
                     Err(refusal) => Err(refusal),
                     Ok(_) => Err(Refusal::SessionEnded { session, current: None }),
                 },
@@ -91,7 +91,7 @@ impl Entry<'_> {
         let agent = self.state.agent_of(session).cloned();
         let agent = agent.ok_or(Refusal::SessionEnded { session, current: None })?;
         self.note(Fact::SessionEnded { agent: agent.clone(), session });
-        for worker in self.served_in(&agent, session) {
+        for worker in self.workers_in_session(&agent, session) {
             self.detach(&worker);
         }
         self.state.agents.edit(&agent).expect("a session has an agent").session = None;
@@ -100,7 +100,7 @@ impl Entry<'_> {
         Ok(Outcome::SessionEnded { session })
     }
 
-    fn served_in(&self, agent: &crate::id::AgentId, session: SessionId) -> Vec<WorkerId> {
+    fn workers_in_session(&self, agent: &crate::id::AgentId, session: SessionId) -> Vec<WorkerId> {
         let served = self.state.workers_of(agent).filter(|worker| worker.session == Some(session));
         served.map(|worker| worker.id.clone()).collect()
     }
@@ -141,7 +141,7 @@ impl Entry<'_> {
 }
 
 /// Validates the fields of a request to open a session.
-fn judge(open: &OpenSession) -> Result<(), Refusal> {
+fn validate_open(open: &OpenSession) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
     violations.at_most("workers", open.workers.len(), limits::WORKERS_PER_AGENT_MAX);
@@ -168,7 +168,7 @@ fn judge(open: &OpenSession) -> Result<(), Refusal> {
 
 /// Refuses an open with the wrong key, with an old incarnation, or from another machine while the agent has a live
 /// session.
-fn judge_agent(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
+fn check_agent_identity(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
     let id = || agent.id.clone();
     if agent.key != open.key {
         return Err(Refusal::AgentKeyMismatch { agent: id() });

@@ -46,7 +46,7 @@ impl Entry<'_> {
     /// Grants free workers in the pools where the last command may have made a waiter eligible.
     pub(super) fn serve_unsettled(&mut self) {
         while let Some(pool) = self.state.unsettled.pop_first() {
-            if self.state.has_kept(&pool) {
+            if self.state.has_reserved_workers(&pool) {
                 self.serve_pool(&pool);
                 self.state.unsettled.remove(&pool);
             }
@@ -57,7 +57,7 @@ impl Entry<'_> {
     pub(super) fn serve_in_turn(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
-            if self.state.count_of(turn.place.1) > 1 {
+            if self.state.requested_count(turn.place.1) > 1 {
                 self.state.unsettled.insert(id.pool.clone());
                 return;
             }
@@ -84,7 +84,7 @@ impl Entry<'_> {
     }
 
     /// Moves a served waiter's line behind the lines of equal rank, and returns the grounds on which it was served.
-    pub(super) fn served(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
+    pub(super) fn record_turn(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
         let counters = sharing.counters(&waiter.job_labels);
@@ -104,18 +104,18 @@ impl Entry<'_> {
 
     /// Adds a lease that is about to end to its team's usage. `job_finished` says that the holder ended the lease, so
     /// that its duration is that of a whole job.
-    pub(super) fn count_lease(&mut self, id: &WorkerId, is_over: bool) {
+    pub(super) fn count_lease(&mut self, id: &WorkerId, job_finished: bool) {
         if self.state.feature_level() < limits::SHARING_LEVEL {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
-        let is_usual = is_over && !sharing.makes_way(&lease.job_labels);
+        let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
         let ended = Ended { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
         let account = sharing.account(&lease.job_labels);
         if sharing.share_by.is_some() {
             let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));
-            self.stand_back(&party, (id, worker.class), until);
+            self.delay_party(&party, (id, worker.class), until);
         }
         self.state.count_usage(&id.pool, account, &ended);
     }
@@ -123,7 +123,7 @@ impl Entry<'_> {
     /// Moves a party's lines back to `until` when it gives up the last of the workers for which it is waiting. The
     /// delay equals the length of the lease, so teams share a scarce worker by time rather than by number of jobs.
     /// Either all matching lines are moved or none, since otherwise one line could starve another.
-    fn stand_back(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
+    fn delay_party(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
         let (share, queues) = (&self.state.index.shares[&id.pool], &self.state.index.pools[&id.pool].wait_queues);
         let fits = |key: &QueueKey| {
             key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(&class)
@@ -145,11 +145,11 @@ impl Entry<'_> {
 impl State {
     /// Returns the time to live for a lease. A preemptible job gets at most the pool's default, so that it can be
     /// preempted quickly.
-    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, asked: Millis) -> Millis {
+    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, requested: Millis) -> Millis {
         if !self.index.shares.get(pool).is_some_and(|share| share.sharing.makes_way(job_labels)) {
-            return asked;
+            return requested;
         }
-        asked.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
+        requested.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
     }
 
     /// Returns the first waiter in turn for a worker of `class`. If `name` is given, waiters for that specific worker
@@ -195,11 +195,11 @@ impl State {
         }
         let mut grants = Vec::new();
         for (class, id) in named {
-            let turn = self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.count_of(turn.place.1) == 1);
+            let turn = self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.requested_count(turn.place.1) == 1);
             grants.extend(turn.map(|turn| (turn, vec![id])));
         }
         for (waiter, (turn, classes)) in firsts {
-            let workers = first_free(pool, &self.index.pools[pool], classes.iter(), self.count_of(waiter) as usize);
+            let workers = first_free(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
             grants.extend(workers.map(|workers| (turn, workers)));
         }
         grants.into_iter().min_by_key(|(turn, _)| *turn)

@@ -37,7 +37,7 @@ impl State {
             let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is on its way to nobody"))?;
             hold(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is asked for, and does not come"))?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
-            let few = share.asked_for(waiter.id).count() <= self.count_of(waiter.id) as usize;
+            let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
             hold(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
         for ((pool, _), _) in self.usage.iter() {
@@ -80,7 +80,7 @@ impl State {
         }
         // Time alone can put a late waiter before one for which workers are kept. It is served with the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
-        let unserved = free.iter().find(|(waiter, free)| **free >= self.count_of(**waiter));
+        let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
         hold(excused || unserved.is_none(), || format!("waiter {unserved:?} could have its workers"))
     }
 }
@@ -91,7 +91,7 @@ impl Rows<'_> {
     }
 
     fn count(&self, waiter: &Waiter) -> u64 {
-        u64::from(self.state.count_of(waiter.id))
+        u64::from(self.state.requested_count(waiter.id))
     }
 
     fn is_hopeful(&self, waiter: &Waiter) -> bool {

@@ -271,7 +271,7 @@ impl ShareIndex {
     }
 
     /// The leases that could make way for a queue's waiters: as many as are wanted, those that are asked first.
-    pub(crate) fn to_ask(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
+    pub(crate) fn preemption_victims(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
         let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
         let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();
         leases.sort_unstable_by(|one, other| other.cmp(one));

@@ -98,7 +98,7 @@ impl State {
             // Its job goes all the same, since it was told; the next waiter may count on it.
             self.set_asked(&WorkerId { pool: pool.clone(), name }, None);
         }
-        let count = self.count_of(id);
+        let count = self.requested_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
         let (before, after) = share.list(&self.index.pools[pool], (waiter, count), comes);
