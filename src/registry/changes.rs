@@ -1,6 +1,4 @@
-//! Changes of rows on their way to the durable copy: all in one buffer, each encoded there.
-//!
-//! Never here: which rows have changed.
+//! A buffer of encoded row changes that are waiting to be written to durable storage.
 
 use serde::Serialize;
 
@@ -8,36 +6,37 @@ use crate::codec::append;
 use crate::row::{FORMAT, Key, Table as Tag};
 use crate::table::{RowHash, row_hash};
 
-/// What the durable copy must write, in one batch, for all that was applied since it was last taken.
+/// The row changes made since the last `State::take_changes`, which must be written to durable storage in one batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Keys and values, one after the other.
+    /// The concatenated keys and values of all changes.
     bytes: Vec<u8>,
-    /// In their order; a row may have several.
+    /// The changes in the order in which they were made. A row may appear several times.
     list: Vec<Change>,
 }
 
-/// A change of one row.
+/// The location of one row change in the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Change {
-    /// Where its key begins.
+    /// The offset at which the key starts.
     key: usize,
-    /// Where its value begins.
+    /// The offset at which the value starts.
     value: usize,
-    /// Where that ends.
+    /// The offset at which the value ends.
     end: usize,
     removes: bool,
-    /// There was no such row before.
+    /// Whether the row did not exist before this change.
     new: bool,
 }
 
-/// A row's key, and its value; `None` removes the row.
+/// A row's key and its new value, or `None` if the row is deleted.
 type Row<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// What the keys of a table have in common, by the table's tag: an example of them, and the length of what all begin with.
+/// For each table tag, one of the table's keys and the length of the prefix that all its keys share.
 type CommonParts<'a> = [Option<(&'a [u8], usize)>; 256];
 
-/// The table of a key, and the first bytes in which it differs from others there, as a number: it decides most comparisons.
+/// Packs a key's table tag and the first bytes after the table's common prefix into an integer, which decides most
+/// comparisons during sorting.
 fn place(key: &[u8], common: &CommonParts<'_>) -> u128 {
     let mut first = [0; 16];
     if let Some(tag) = key.first() {
@@ -52,12 +51,12 @@ fn place(key: &[u8], common: &CommonParts<'_>) -> u128 {
     u128::from_be_bytes(first)
 }
 
-/// How many bytes two keys begin with in common, of at most so many.
+/// Returns the length of the common prefix of two keys, up to `limit` bytes.
 fn same(one: &[u8], other: &[u8], most: usize) -> usize {
     one.iter().zip(other).take(most).take_while(|(one, other)| one == other).count()
 }
 
-/// The hash of a row as it would be written. The buffer is for its bytes.
+/// Returns the hash that a row would have when written. `buffer` is scratch space for the encoding.
 pub(crate) fn hash_of<T: ?Sized + Serialize>(
     buffer: &mut Vec<u8>,
     tag: Tag,
@@ -73,8 +72,7 @@ pub(crate) fn hash_of<T: ?Sized + Serialize>(
 }
 
 impl Changes {
-    /// Empty, with the memory of these, unless they left most of it unused. Of new memory the kernel would have to make each
-    /// page first.
+    /// Clears the changes but keeps the allocation, unless most of it was unused. Reusing memory avoids page faults.
     #[must_use]
     pub fn emptied(mut self) -> Self {
         if self.bytes.len() < self.bytes.capacity() / 4 {
@@ -89,7 +87,8 @@ impl Changes {
         self.list.len()
     }
 
-    /// Writes a row, unless it has the hash that it had before; zero stands for "no row". Returns its hash.
+    /// Writes a row unless its hash equals `before`, and returns the hash. A `before` of zero means that the row did
+    /// not exist.
     pub(crate) fn put(
         &mut self,
         tag: Tag,
@@ -111,7 +110,7 @@ impl Changes {
         hash
     }
 
-    /// Writes a row as it is encoded by itself.
+    /// Serializes `row` and writes it like [`Self::put`].
     pub(crate) fn put_row<T: ?Sized + Serialize>(
         &mut self,
         tag: Tag,
@@ -122,7 +121,7 @@ impl Changes {
         self.put(tag, key, |bytes| append(row, bytes), before)
     }
 
-    /// Writes a row, whatever hash it had before.
+    /// Writes a row unconditionally, without computing its hash.
     pub(crate) fn write_row<T: ?Sized + Serialize>(
         &mut self,
         tag: Tag,
@@ -137,14 +136,14 @@ impl Changes {
         self.list.push(Change { key: begin, value: middle, end: self.bytes.len(), removes: false, new: false });
     }
 
-    /// The hash of the row that was written last.
+    /// Returns the hash of the most recently written row.
     pub(crate) fn last_hash(&self) -> RowHash {
         self.list
             .last()
             .map_or(0, |last| row_hash(&self.bytes[last.key..last.value], &self.bytes[last.value..last.end]))
     }
 
-    /// Removes a row.
+    /// Records the deletion of a row.
     pub(crate) fn remove(&mut self, tag: Tag, key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>) {
         let begin = self.bytes.len();
         key(Key::new(tag, &mut self.bytes));
@@ -152,14 +151,14 @@ impl Changes {
         self.list.push(Change { key: begin, value: end, end, removes: true, new: false });
     }
 
-    /// The rows in the order of their keys. No key twice, and nothing of a row that came and went since.
+    /// Returns the final change of each row, sorted by key. Rows that were created and then deleted are omitted.
     pub fn rows(&self) -> Vec<Row<'_>> {
         let key = |change: &Change| &self.bytes[change.key..change.value];
         let mut common: CommonParts<'_> = [None; 256];
         for key in self.list.iter().map(key) {
             let tag = key.first().copied().unwrap_or_default();
             let (other, length) = common[usize::from(tag)].get_or_insert((key, key.len()));
-            // Most have as much in common as those before them.
+            // Most keys share the whole prefix found so far.
             if key.get(..*length) != other.get(..*length) {
                 *length = same(key, other, *length);
             }
@@ -180,7 +179,7 @@ impl Changes {
         rows
     }
 
-    /// The same, each with bytes of its own.
+    /// Returns the same rows as [`Self::rows`], with owned keys and values.
     pub fn into_rows(self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         self.rows().into_iter().map(|(key, value)| (key.to_vec(), value.map(<[u8]>::to_vec))).collect()
     }

@@ -1,9 +1,8 @@
-//! `State::check`: every invariant, judged over the whole state. For tests and for the paranoid; O(rows).
+//! Implements `State::check`, which verifies every invariant over the whole state. It takes O(rows) time and is meant
+//! for tests and debugging.
 //!
-//! The indexes and the digest are made anew from the tables and compared; then each worker, and then what the tables say
-//! of each other.
-//!
-//! Never here: anything that apply needs; apply asserts for itself.
+//! It rebuilds the indexes and the digest from the tables and compares them with the stored ones. It then checks each
+//! worker and the references between tables. `apply` does not depend on this module and has its own assertions.
 
 mod records;
 mod sharing;
@@ -17,16 +16,16 @@ use crate::limits;
 use crate::state::State;
 use crate::worker::StateKind;
 
-/// What does not hold.
+/// The result of a check, with a description of the violated invariant on failure.
 type Verdict = Result<(), String>;
 
-/// `Err` with these words unless the condition holds.
+/// Returns an error with the message from `why` unless `condition` is true.
 fn hold(condition: bool, why: impl FnOnce() -> String) -> Verdict {
     if condition { Ok(()) } else { Err(why()) }
 }
 
 impl State {
-    /// Whether every invariant holds, or the first that does not.
+    /// Checks every invariant of the state, and returns a description of the first one that is violated.
     pub fn check(&self) -> Result<(), String> {
         let built = self.build_index()?;
         hold(built == self.index, || {
@@ -66,7 +65,7 @@ impl State {
         hold(begin <= group.next_token, || "the cluster begins with a token that is still to come".into())
     }
 
-    /// `single_holder`: a token names one run or epoch of one worker, a session one agent.
+    /// Checks `single_holder`: each token identifies only one run, lease, session or waiter.
     fn check_tokens(&self) -> Verdict {
         let mut seen = BTreeSet::new();
         for (id, worker) in self.workers.iter() {
@@ -94,7 +93,7 @@ impl State {
         hold(sessions == self.index.sessions.len(), || "a session has no agent".into())
     }
 
-    /// An account of an agent ends only where the agent has no row.
+    /// Checks the accounts. An agent's account must have an expiry time exactly when the agent has no row.
     fn check_accounts(&self) -> Verdict {
         let most = limits::ACCOUNTS_MAX + limits::ACCOUNTS_RESERVED;
         hold(self.accounts.len() <= most, || "there are too many accounts".into())?;
@@ -145,7 +144,8 @@ impl State {
         Ok(())
     }
 
-    /// What is remembered of selectors is what asking again would say: else a restart would choose other workers.
+    /// Checks that the cached selector matches equal freshly computed ones. Otherwise a restarted replica would choose
+    /// different workers.
     fn check_answers(&self) -> Verdict {
         for (pool, answers) in &self.answers {
             let index = self.index.pools.get(pool).ok_or_else(|| format!("answers of no pool {pool}"))?;
@@ -158,7 +158,7 @@ impl State {
         Ok(())
     }
 
-    /// The counters agree with the workers.
+    /// Checks that a pool's statistics agree with its workers.
     fn check_statistics(&self, pool: &crate::id::PoolId) -> Verdict {
         let statistics = self.statistics.get(pool).ok_or("it has no statistics")?;
         let ended = statistics.returns_succeeded + statistics.returns_failed;

@@ -1,19 +1,18 @@
-//! A vector that grows without moving what it has.
+//! An append-only vector that grows without moving its items.
 //!
-//! A `Vec` that is full copies itself into twice the room. With a million workers these are hundreds of megabytes, and all
-//! replicas copy them at the same entry: none does anything else meanwhile.
-//!
-//! Never here: what is kept; removal, which leaves a place empty.
+//! A full `Vec` copies itself into a larger allocation. With a million workers that is hundreds of megabytes, and since
+//! all replicas would copy at the same log entry, the whole cluster would stall.
 
 use std::ops::{Index, IndexMut};
 
-/// Items of a chunk: some megabytes of the largest rows, the most that is ever copied, while the first chunk grows.
+/// The number of items in a chunk. A chunk of the largest rows takes a few megabytes, which bounds the copying while
+/// the first chunk grows.
 const CHUNK: usize = 4_096;
 
-/// Items in the order in which they were pushed.
+/// An append-only vector that stores its items in fixed-size chunks.
 #[derive(Debug, Clone)]
 pub(crate) struct Chunks<T> {
-    /// All but the last are full.
+    /// The chunks, of which all but the last are full.
     chunks: Vec<Vec<T>>,
 }
 

@@ -1,20 +1,19 @@
-//! Encoding and decoding with postcard: values are appended to a buffer, and read from the front of a slice.
-//!
-//! Never here: formats.
+//! Postcard helpers that append a value to a buffer and read a value from the front of a slice.
 
 use postcard::Result;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
-/// Puts the bytes of `value` at the end of `bytes`.
+/// Appends the encoding of `value` to `bytes`.
 ///
 /// # Panics
-/// Where `value` holds what postcard cannot encode; no type of this crate does.
+/// Panics if postcard cannot encode `value`, which is not the case for any type in this crate.
 pub(crate) fn append<T: ?Sized + Serialize>(value: &T, bytes: &mut Vec<u8>) {
     postcard::serialize_with_flavor(value, End(bytes)).expect("our types hold only what postcard can encode");
 }
 
-/// The end of a vector, to which the crate writes. Its own flavor for vectors takes the vector, and each byte by itself.
+/// A postcard flavor that appends to a borrowed vector. Postcard's own flavor takes ownership of the vector and writes
+/// one byte at a time.
 struct End<'a>(&'a mut Vec<u8>);
 
 impl Flavor for End<'_> {
@@ -28,7 +27,7 @@ impl Flavor for End<'_> {
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> Result<()> {
-        // Most are numbers of one byte, for which a call to copy takes longer than the copy.
+        // Most writes are one-byte integers, for which calling `memcpy` costs more than the copy.
         match bytes {
             [byte] => self.0.push(*byte),
             _ => self.0.extend_from_slice(bytes),
@@ -41,7 +40,7 @@ impl Flavor for End<'_> {
     }
 }
 
-/// Reads the value with which `bytes` begin, and leaves the rest in them.
+/// Decodes a value from the front of `bytes` and advances the slice past it.
 pub(crate) fn read<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T> {
     let (value, rest) = postcard::take_from_bytes(bytes)?;
     *bytes = rest;

@@ -1,9 +1,11 @@
-//! Cold rows: events, returns, runs, ended jobs and evidence. Their content lives only in the durable copy; here are their keys and
-//! hashes, which the digest and the retention need.
+//! Tracks cold rows: events, returns, runs, ended jobs and evidence. Their contents live only in durable storage. This
+//! module keeps their keys and hashes in memory for the digest and for retention.
 //!
-//! Invariants
-//! * A return that is open is never trimmed.
-//! * Events are trimmed by whole revisions, oldest first; so a watcher either sees all of a revision or gets an error.
+//! # Invariants
+//!
+//! * An open return is never trimmed.
+//! * Events are trimmed by whole revisions, oldest first, so a watcher either sees all events of a revision or gets an
+//!   error.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::table::{KeyParts, RowHash, Table, row_hash};
 use crate::time::{LogTime, Millis};
 use crate::worker::{Cleaning, Worker};
 
-/// The events of one revision: one row, since they are written, read and trimmed together.
+/// The metadata of one revision's events. They share one row, since they are written, read and trimmed together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Batch {
     at: LogTime,
@@ -28,33 +30,34 @@ struct Batch {
 
 type Workers = Table<WorkerId, Worker>;
 
-/// The hash of a row as bytes: as a number it would pad what it is in to 16 bytes. Zero stands for "no row".
+/// A row hash stored as bytes, because a `u128` would force 16-byte alignment on the containing struct. Zero means that
+/// there is no row.
 pub(crate) type HashBytes = [u8; 16];
 
-/// A closed run with the hash of its row.
+/// The token of a closed run and the hash of its row.
 pub(crate) type Run = (Token, HashBytes);
 
-/// The closed runs of a return. Most have one.
+/// The closed runs of a return. Most returns have one, which is stored inline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Runs {
     first: Option<Run>,
     more: Vec<Run>,
 }
 
-/// What is remembered of a return.
+/// The in-memory metadata of a return.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Return {
     worker: WorkerId,
-    /// Of its row as it was encoded last.
+    /// The hash of the return's row as it was last encoded.
     hash: HashBytes,
     runs: Runs,
-    /// Of the row of the job before it.
+    /// The hash of the row of the job that preceded the return.
     job: HashBytes,
     job_failed: bool,
 }
 
-/// How much people will ask about a return. Where there are too many, the lower go first; but see
-/// [`limits::FAILED_JOBS_KEPT`].
+/// How useful a return is for troubleshooting. When there are too many returns, the lower priorities are trimmed first,
+/// subject to [`limits::FAILED_JOBS_KEPT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Interest {
     Fine,
@@ -64,35 +67,38 @@ enum Interest {
 
 const INTERESTS: [Interest; 3] = [Interest::Fine, Interest::JobFailed, Interest::Failed];
 
-/// Where a return that has ended stands in the order in which they are trimmed: by interest, when it ended, and its id.
+/// The key that orders ended returns for trimming: retention priority, end time and return ID.
 type Ended = (Interest, LogTime, Token);
 
-/// Returns that are being taken in. Keys of runs begin with what those of their returns have, so both come in the same order.
+/// The returns collected while loading a state. A run's key starts with its return's key, so runs and returns arrive in
+/// the same order.
 #[derive(Debug, Clone, Default)]
 struct Loading {
     returns: Vec<(Token, Option<Ended>, Return)>,
-    /// The place of the return that the last run belongs to.
+    /// The index in `returns` of the return that the last loaded run belongs to.
     at: usize,
-    /// Ended jobs by their returns, each with whether it failed.
+    /// The row hash of each ended job and whether the job failed, by return ID.
     jobs: BTreeMap<Token, (HashBytes, bool)>,
 }
 
-/// Keys and hashes of cold rows.
+/// The in-memory keys and hashes of all cold rows.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cold {
     events: BTreeMap<Revision, Batch>,
     events_count: u64,
-    /// Returns that have begun and have a row, a job or closed runs.
+    /// The open returns that have a row, a job or closed runs.
     open: BTreeMap<Token, Return>,
     ended: BTreeMap<Ended, Return>,
-    /// How many of them are [`Interest::JobFailed`].
+    /// The number of ended returns with the priority [`Interest::JobFailed`].
     failed_jobs: usize,
     evidence: BTreeMap<WorkerId, RowHash>,
-    /// Returns that have begun since the digest was settled. Those that are still open then count as their workers' rows have them.
+    /// The returns that began since the digest was last settled. Those still open at that point are hashed from their
+    /// workers' rows.
     begun: Vec<(WorkerId, Token)>,
-    /// Returns that have begun, and are written if they are still open then.
+    /// The open returns that are in the digest but not yet written. They are written only if they are still open at the
+    /// next write.
     unwritten: Vec<(WorkerId, Token)>,
-    /// How the digest has moved since it was settled.
+    /// The change in the digest since it was last settled.
     moved: u128,
     loading: Loading,
 }
@@ -108,19 +114,20 @@ impl Runs {
 }
 
 impl Return {
-    /// One without a row.
+    /// Creates the metadata of a return that has no row yet.
     fn new(worker: &WorkerId) -> Self {
         Self { worker: worker.clone(), hash: [0; 16], runs: Runs::default(), job: [0; 16], job_failed: false }
     }
 
-    /// Its place, from that which its own row gives it.
+    /// Returns the trim key, with its priority raised if the preceding job failed.
     fn place(&self, (interest, at, id): Ended) -> Ended {
         (if self.job_failed { interest.max(Interest::JobFailed) } else { interest }, at, id)
     }
 }
 
 impl Loading {
-    /// The runs of a return, which comes with or after that of the run before; `None` where there is no such return.
+    /// Returns the runs of return `id`, searching forward from the return of the previous run. Returns `None` if there
+    /// is no such return.
     fn runs_of(&mut self, id: Token) -> Option<&mut Runs> {
         let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
         self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
@@ -129,7 +136,7 @@ impl Loading {
 }
 
 impl Cold {
-    /// Appends the events of one entry.
+    /// Writes the events of one log entry.
     pub(crate) fn put_events(&mut self, to: &mut Changes, revision: Revision, events: &[Event]) {
         let Some(Event { at, .. }) = events.first() else { return };
         let hash = to.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
@@ -142,12 +149,12 @@ impl Cold {
         self.events.insert(revision, batch);
     }
 
-    /// A return begins.
+    /// Records that a return has begun.
     pub(crate) fn begin_return(&mut self, worker: &WorkerId, return_id: Token) {
         self.begun.push((worker.clone(), return_id));
     }
 
-    /// Writes the job that a return follows, which has just begun.
+    /// Writes the row of the job that precedes a return which has just begun.
     pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
         let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.moved = self.moved.wrapping_add(hash);
@@ -155,7 +162,7 @@ impl Cold {
         self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
     }
 
-    /// Writes a return that ends with the run that was closed last.
+    /// Writes the row of an ended return, whose final run is `last`.
     pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
         let mut memory = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
         let before = u128::from_le_bytes(memory.hash);
@@ -168,8 +175,8 @@ impl Cold {
         self.ended.insert(place, memory);
     }
 
-    /// Writes a closed run, with its report as [`row::append_run`] takes it. It is to be given to the end of its return, or to
-    /// [`Cold::keep_run`].
+    /// Writes a closed run and its report, in the form that [`row::append_run`] takes. The caller must pass the result
+    /// to [`Cold::end_return`] or [`Cold::keep_run`].
     pub(crate) fn put_run(
         &mut self,
         to: &mut Changes,
@@ -187,12 +194,12 @@ impl Cold {
         (row.run, hash.to_le_bytes())
     }
 
-    /// A run was closed, and its return goes on.
+    /// Adds a closed run to a return that is still open.
     pub(crate) fn keep_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
         self.open.entry(return_id).or_insert_with(|| Return::new(worker)).runs.push(run);
     }
 
-    /// Writes the evidence of a worker's Maintenance, or removes it.
+    /// Writes the evidence for a worker's Maintenance, or deletes it if `evidence` is `None`.
     pub(crate) fn put_evidence(&mut self, to: &mut Changes, worker: &WorkerId, evidence: Option<&Evidence>) {
         let before = self.evidence.remove(worker).unwrap_or(0);
         if let Some(evidence) = evidence {
@@ -205,8 +212,8 @@ impl Cold {
         }
     }
 
-    /// Takes in a row of the durable copy; names are shared with the workers' rows that are there. `None` where the key is not
-    /// one of these tables.
+    /// Loads a row from durable storage, sharing worker names with `workers`. Returns `None` if the key does not belong
+    /// to a cold table.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
         let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
@@ -240,7 +247,7 @@ impl Cold {
         Ok(())
     }
 
-    /// Orders the returns that were taken in: those that are open, and those that have ended.
+    /// Finishes loading by sorting the loaded returns into open and ended ones.
     pub(crate) fn loaded(&mut self) {
         let Loading { returns, jobs, .. } = std::mem::take(&mut self.loading);
         let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
@@ -255,12 +262,12 @@ impl Cold {
         (self.open, self.ended) = (open.into_iter().collect(), ended.into_iter().collect());
     }
 
-    /// Events kept.
+    /// Returns the number of stored events.
     pub(crate) fn events_count(&self) -> u64 {
         self.events_count
     }
 
-    /// Events that may be trimmed, counted up to `most` or a little above.
+    /// Returns the number of events that may be trimmed. Counting stops at about `limit`.
     pub(crate) fn events_to_trim(&self, now: LogTime, most: usize) -> usize {
         let over = self.events_count.saturating_sub(limits::EVENTS_MAX as u64);
         let mut old: usize = 0;
@@ -273,14 +280,16 @@ impl Cold {
         old.max(over as usize)
     }
 
-    /// Whether a trim of events is worth an entry: the oldest are older than the slack allows, or there are too many.
+    /// Returns `true` if the events exceed their maximum age or count by more than the slack, so that a trim is worth a
+    /// log entry.
     pub(crate) fn events_trim_due(&self, now: LogTime) -> bool {
         let oldest = self.events.values().next();
         let old = oldest.is_some_and(|batch| now.since(batch.at) > limits::EVENTS_AGE_MAX.plus(limits::TRIM_SLACK));
         old || self.events_count > (limits::EVENTS_MAX + limits::EVENTS_SLACK) as u64
     }
 
-    /// Trims events beyond their retention: how many, and the last revision that went.
+    /// Trims the events that exceed their retention. Returns their number and the last trimmed revision, or `None` if
+    /// there were none.
     pub(crate) fn trim_events(&mut self, to: &mut Changes, now: LogTime) -> Option<(u32, Revision)> {
         let (mut events, mut last) = (0, None);
         while events < limits::TRIM_ROWS_MAX as u32
@@ -298,18 +307,18 @@ impl Cold {
         last.map(|last| (events, last))
     }
 
-    /// The ended returns of one interest, the oldest first.
+    /// Returns the ended returns of one retention priority, oldest first.
     fn ended_of(&self, interest: Interest) -> impl Iterator<Item = Ended> {
         let from = self.ended.range((interest, LogTime(0), Token(0))..);
         from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == interest)
     }
 
-    /// The oldest ended return of each interest.
+    /// Returns the oldest ended return of each retention priority.
     fn oldest(&self) -> [Option<Ended>; 3] {
         INTERESTS.map(|interest| self.ended_of(interest).next())
     }
 
-    /// Which of the oldest ended returns is beyond its retention: too old, or too many.
+    /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
     fn return_beyond(&self, oldest: [Option<Ended>; 3], now: LogTime, age: Millis, most: usize) -> Option<Ended> {
         let [fine, job_failed, failed] = oldest;
         let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
@@ -317,22 +326,25 @@ impl Cold {
         old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > most))
     }
 
-    /// Whether a trim of returns is worth an entry.
+    /// Returns `true` if the returns exceed their maximum age or count by more than the slack, so that a trim is worth
+    /// a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
         let most = limits::RETURNS_MAX + limits::RETURNS_SLACK;
         self.return_beyond(self.oldest(), now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), most).is_some()
     }
 
-    /// Rows of ended returns that may be trimmed, counted up to `most` or a little above.
+    /// Estimates the number of rows of ended returns that may be trimmed. Counting stops at about `limit`.
     pub(crate) fn returns_to_trim(&self, now: LogTime, most: usize) -> usize {
         let old = |interest| self.ended_of(interest).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
         let over = self.ended.len().saturating_sub(limits::RETURNS_MAX);
         let least = INTERESTS.into_iter().flat_map(old).take(most).count().max(over);
-        // One row of its own and one for each run; few have more than one. That of its job is not counted, here or below.
+        // Count one row for the return and one for its run, since few have more. The job's row is not counted here or
+        // in `trim_returns`.
         least * 2
     }
 
-    /// Trims ended returns beyond their retention, with their runs: the rows removed.
+    /// Trims the ended returns that exceed their retention, along with their runs and jobs. Returns the number of
+    /// return and run rows removed.
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
         let (mut rows, mut oldest) = (0, self.oldest());
         while rows < limits::TRIM_ROWS_MAX as u32
@@ -357,35 +369,37 @@ impl Cold {
         rows
     }
 
-    /// Whether evidence is kept of a worker.
+    /// Returns `true` if evidence is stored for the worker.
     pub(crate) fn has_evidence(&self, worker: &WorkerId) -> bool {
         self.evidence.contains_key(worker)
     }
 
-    /// Whether the return has begun and not ended. O(returns that have begun since the digest was settled), for `check`.
+    /// Returns `true` if the return has begun and not ended. This is linear in the returns begun since the digest was
+    /// settled, and is meant for `check`.
     pub(crate) fn is_open_return(&self, return_id: Token) -> bool {
         self.open.contains_key(&return_id) || self.begun.iter().any(|(_, id)| *id == return_id)
     }
 
-    /// How many returns are open.
+    /// Returns the number of open returns.
     pub(crate) fn open_returns(&self, workers: &Workers) -> usize {
         let begun = self.begun.iter().filter(|(worker, id)| is_open(workers, worker, *id).is_some());
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
     }
 
-    /// How many changes [`Cold::write`] would write at most.
+    /// Returns an upper bound on the number of rows that [`Cold::write`] would write.
     pub(crate) fn changes_count(&self) -> usize {
         self.begun.len() + self.unwritten.len()
     }
 
-    /// How [`Cold::settle`] would move the digest.
+    /// Returns the amount by which [`Cold::settle`] would change the digest.
     pub(crate) fn movement(&self, workers: &Workers) -> u128 {
         let mut buffer = Vec::new();
         let rows = self.begun.iter().filter_map(|(worker, id)| open_row(worker, *id, workers));
         rows.map(|row| hash_open(&row, &mut buffer)).fold(self.moved, u128::wrapping_add)
     }
 
-    /// Gives the digest the returns that have begun and not ended; how it has moved. The buffer is for their bytes.
+    /// Hashes the newly opened returns, and returns the change in the digest since the last call. `buffer` is scratch
+    /// space for the encoding.
     pub(crate) fn settle(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
         for (worker, id) in self.begun.drain(..) {
             let Some(row) = open_row(&worker, id, workers) else { continue };
@@ -397,7 +411,7 @@ impl Cold {
         std::mem::take(&mut self.moved)
     }
 
-    /// Writes the returns that have begun since the last call and not ended. The digest must be settled.
+    /// Writes the returns that began since the last call and are still open. The digest must have been settled first.
     pub(crate) fn write(&mut self, to: &mut Changes, workers: &Workers) {
         for (worker, id) in self.unwritten.drain(..) {
             if let Some(row) = open_row(&worker, id, workers) {
@@ -406,7 +420,7 @@ impl Cold {
         }
     }
 
-    /// The sum of all cold rows' hashes, with those that the digest lacks.
+    /// Returns the sum of the hashes of all cold rows, including those not yet added to the digest.
     pub(crate) fn sum(&self, workers: &Workers) -> u128 {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
         let hashes = |memory: &Return| {
@@ -419,22 +433,23 @@ impl Cold {
     }
 }
 
-/// The open run of a return, if it has not ended.
+/// Returns the open run of a return, or `None` if the return has ended.
 fn is_open<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
     workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
 }
 
-/// The row of a return that has begun, if it has not ended. It stays the same until then.
+/// Builds the row of an open return, or returns `None` if it has ended. The row does not change while the return is
+/// open.
 fn open_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
     Some(ReturnRow::of(worker, is_open(workers, worker, id)?, None))
 }
 
-/// The hash of the row of an open return. The buffer is for its bytes.
+/// Returns the hash of an open return's row. `buffer` is scratch space for the encoding.
 fn hash_open(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
     hash_of(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
 }
 
-/// The place of a return that has ended.
+/// Returns the trim key of a return, or `None` if it is still open.
 fn ended(row: &ReturnRow) -> Option<Ended> {
     row.end.as_ref().map(|end| (interest(&end.result), end.ended.at, row.return_id))
 }

@@ -1,10 +1,10 @@
-//! Every write there is.
+//! The commands, which are all the writes that can change the registry.
 //!
-//! Commands are requests; `apply` judges each against the state and either does it whole or refuses it. What was decided
-//! elsewhere, from an older view of the state, carries what was believed (epoch, run, session, token) and is refused
-//! when that is stale.
+//! `apply` validates each command against the state and either executes it completely or refuses it. A command that was
+//! decided from an older view of the state carries the epoch, run, session or token that it assumed, and is refused if
+//! that is stale.
 //!
-//! Never here: secrets (only their SHA-256), the time (the frame's stamp), anything random.
+//! Commands contain no secrets (only their SHA-256 hashes) and no randomness. The current time comes from the frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,301 +26,307 @@ use crate::selector::{Labels, Selector};
 use crate::time::Millis;
 use crate::worker::{RunStage, Then};
 
-/// One write.
+/// A write to the registry, replicated through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Command {
-    /// The first command of a group; refused ever after.
+    /// Initializes the cluster. This is the first command, and is refused once the cluster exists.
     Bootstrap(Bootstrap),
-    /// Make a pool.
+    /// Creates a pool.
     CreatePool {
-        /// Its name.
+        /// The name of the new pool.
         pool: PoolId,
-        /// Its settings.
+        /// The settings of the new pool.
         spec: Box<PoolSpec>,
-        /// Who asks.
+        /// The name of the caller.
         actor: Arc<str>,
     },
-    /// Replace a pool's settings.
+    /// Replaces a pool's settings.
     UpdatePool {
-        /// Its name.
+        /// The pool to update.
         pool: PoolId,
-        /// All its settings.
+        /// The pool's complete new settings.
         spec: Box<PoolSpec>,
-        /// The generation that the caller saw; `None` overwrites.
+        /// The generation that the caller expects, or `None` to overwrite unconditionally.
         etag: Option<u64>,
-        /// Who asks.
+        /// The name of the caller.
         actor: Arc<str>,
     },
-    /// Remove a pool that has no rows but Retired ones.
+    /// Deletes a pool whose workers are all Retired.
     DeletePool {
-        /// Its name.
+        /// The pool to delete.
         pool: PoolId,
-        /// The generation that the caller saw.
+        /// The generation that the caller expects, or `None` to delete unconditionally.
         etag: Option<u64>,
-        /// Who asks.
+        /// The name of the caller.
         actor: Arc<str>,
     },
-    /// An agent is present; registers its workers.
+    /// Opens a session for an agent and registers its workers.
     OpenSession(Box<OpenSession>),
-    /// An agent is silent, or leaves.
+    /// Ends the session of an agent that has gone silent or is shutting down.
     EndSession {
-        /// The session believed silent.
+        /// The session to end.
         session: SessionId,
     },
-    /// A worker for a job.
+    /// Leases one worker to a job.
     AcquireWorker(Box<AcquireWorker>),
-    /// Cancels the acquire with this request id: one that waits, was granted, or has not arrived yet.
+    /// Cancels an acquire that is waiting, was granted or has not arrived yet.
     CancelAcquire {
-        /// The id of the acquire.
+        /// The request ID of the acquire.
         request: RequestId,
-        /// Refuse a later acquire under that id until this log time.
+        /// The log time until which a late acquire with this ID is refused.
         not_after: crate::time::LogTime,
     },
-    /// A batch of renewals; each has its own result.
+    /// Renews a batch of leases, each with its own result.
     RenewLeases {
-        /// The leases.
+        /// The leases to renew.
         renewals: Vec<Renewal>,
     },
-    /// The holder returns its worker.
+    /// Ends a lease at its holder's request and begins the worker's return.
     BeginReturn {
-        /// The worker held.
+        /// The worker to return.
         worker: WorkerId,
-        /// The job that held it.
+        /// The job that holds the lease.
         job: JobId,
-        /// Its epoch.
+        /// The epoch of the lease.
         epoch: Token,
-        /// SHA-256 of the secret presented.
+        /// The SHA-256 hash of the lease secret that the caller presented.
         secret: SecretHash,
-        /// How the holder judges the worker.
+        /// The job's outcome as reported by the holder.
         outcome: JobOutcome,
-        /// The job's status, for what the pool says of it.
+        /// The job's exit code, which the pool's `faults.exit_codes` may map to a declaration.
         exit_code: Option<u8>,
     },
-    /// Timed: the lease ran out (cause LeaseExpired or Drained, which apply finds).
+    /// Ends a lease whose deadline has passed. `apply` determines whether the cause is `LeaseExpired` or `Drained`.
     EndLease {
-        /// The worker.
+        /// The leased worker.
         worker: WorkerId,
-        /// The epoch believed live.
+        /// The epoch of the lease to end.
         epoch: Token,
     },
-    /// Agents say how far runs are; each has its own result.
+    /// Records the progress of a batch of cleaning runs, each with its own result.
     ReportProgress {
-        /// The runs.
+        /// The progress reports, one for each run.
         runs: Vec<RunProgress>,
     },
-    /// The report of a run.
+    /// Submits the receipt of a cleaning run.
     CompleteCleaning {
-        /// The worker.
+        /// The worker that was cleaned.
         worker: WorkerId,
-        /// The run that the receipt is about.
+        /// The token of the run that the receipt describes.
         run: Token,
-        /// The session that reports.
+        /// The session of the reporting agent.
         session: SessionId,
-        /// What was observed.
+        /// The agent's observations during the run.
         receipt: EncodedReceipt,
     },
-    /// Timed: a run is late.
+    /// Fails a cleaning run whose deadline has passed.
     EndRun {
-        /// The worker.
+        /// The worker being cleaned.
         worker: WorkerId,
-        /// The run believed open.
+        /// The token of the late run.
         run: Token,
     },
-    /// Offer a Ready worker; where its receipt is stale by now, clean it anew.
+    /// Makes a Ready worker Available, or cleans it again if its receipt has become stale.
     Admit {
-        /// The worker.
+        /// The worker to admit.
         worker: WorkerId,
-        /// The newest token believed: a later run or epoch makes this stale.
+        /// The worker's expected token. The command is refused if a later run or lease has replaced it.
         token: Token,
     },
-    /// Timed: a worker stood free for long.
+    /// Cleans and checks a worker again after it has been idle for the pool's `idle_check` time.
     BeginIdleCheck {
-        /// The worker.
+        /// The worker to check.
         worker: WorkerId,
-        /// The newest token believed.
+        /// The worker's expected token, which fences a stale command.
         token: Token,
     },
-    /// Timed: the next retry out of Maintenance.
+    /// Retries a worker in Maintenance whose retry time has come.
     RetryWorker {
-        /// The worker.
+        /// The worker to retry.
         worker: WorkerId,
-        /// The newest token believed.
+        /// The worker's expected token, which fences a stale command.
         token: Token,
     },
-    /// Timed: its agent did not come back within `lost.retention`.
+    /// Retires a worker whose agent did not reconnect within `retention.lost`.
     GiveUpWorker {
-        /// The worker.
+        /// The worker to retire.
         worker: WorkerId,
-        /// The newest token believed.
+        /// The worker's expected token, which fences a stale command.
         token: Token,
     },
-    /// Timed: remove the row of a Retired worker.
+    /// Deletes a Retired worker whose retention period has passed.
     RemoveWorker {
-        /// The worker.
+        /// The worker to delete.
         worker: WorkerId,
-        /// The newest token believed.
+        /// The worker's expected token, which fences a stale command.
         token: Token,
     },
-    /// The agent knows that its worker is retired and will not register it again.
+    /// Records that an agent knows of its worker's retirement and will not register it again.
     AcknowledgeRetired {
-        /// The worker.
+        /// The retired worker.
         worker: WorkerId,
         /// The agent's session.
         session: SessionId,
     },
-    /// An operation on one worker.
+    /// Performs an operator action on one worker.
     Operate {
-        /// The worker.
+        /// The worker to act on.
         worker: WorkerId,
-        /// What to do.
+        /// The action to perform.
         operation: Operation,
-        /// Who asks.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         reason: Arc<str>,
-        /// The generation that the caller saw; `None`: any.
+        /// The worker generation that the caller expects, or `None` to accept any.
         etag: Option<u64>,
     },
-    /// An operator unblocks a job key, and what counted against it is forgotten.
+    /// Unblocks a job key and clears its strikes.
     UnfenceJobKey {
-        /// The pool.
+        /// The pool in which the key is blocked.
         pool: PoolId,
         /// `TEAM/KEY` for one team's key, or `KEY` for that key in every team.
         key: Arc<str>,
-        /// Who asks.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         reason: Arc<str>,
     },
-    /// An operator has a suspended probe judged again.
+    /// Resumes a suspended probe, so that its results count again.
     ResumeProbe {
-        /// The pool.
+        /// The pool that has the probe.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
-        /// Who asks.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         reason: Arc<str>,
     },
-    /// No replica has confirmed that a waiter's client is connected: it ends.
+    /// Ends a waiter because no replica has confirmed that its client is still connected.
     DropWaiter {
-        /// The waiter.
+        /// The waiter to end.
         waiter: WaiterId,
     },
-    /// Timed: a waiter has waited as long as it wanted.
+    /// Ends a waiter that has reached its maximum wait time.
     ExpireWaiter {
-        /// The waiter.
+        /// The waiter to end.
         waiter: WaiterId,
     },
-    /// Make the pending grants that one entry could not.
+    /// Makes the pending grants that did not fit into an earlier log entry.
     GrantOwed {
-        /// The pool.
+        /// The pool with pending grants.
         pool: PoolId,
     },
-    /// End waiters and remove rows of a deleted pool that its own entry left.
+    /// Removes the next batch of waiters and rows from a deleted pool.
     EmptyPool {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
     },
-    /// Remove rows beyond their retention; apply decides which.
+    /// Deletes rows that exceed their retention. `apply` chooses the rows.
     Trim {
-        /// Where.
+        /// The table to trim.
         table: TrimTable,
     },
-    /// A replica's digest at a mark.
+    /// Reports a replica's state digest at a digest mark.
     ReportDigest {
-        /// The mark.
+        /// The revision of the mark.
         mark: Revision,
-        /// Who reports.
+        /// The reporting replica.
         replica: ReplicaId,
-        /// What it has.
+        /// The replica's digest at the mark.
         digest: Digest,
     },
-    /// Nothing but the frame's stamp: log time goes on.
+    /// Advances log time to the frame's timestamp and does nothing else.
     Tick,
-    /// Every member supports this level.
+    /// Raises the cluster's feature level once every member supports the new level.
     RaiseFeatureLevel {
-        /// The new level.
+        /// The new feature level.
         level: u32,
     },
-    /// Several workers for a job, all at once or none. From [`COUNT_LEVEL`](crate::limits::COUNT_LEVEL) on.
+    /// Leases several workers to a job, all at once or not at all. Requires
+    /// [`COUNT_LEVEL`](crate::limits::COUNT_LEVEL).
     AcquireWorkers {
-        /// What each of them must be; without a name.
+        /// The acquire that each worker must satisfy. It must not name a worker.
         acquire: Box<AcquireWorker>,
-        /// How many.
+        /// The number of workers to lease.
         count: u32,
     },
-    /// Make an account. The same name and secret again is the same account. From
-    /// [`ACCOUNTS_LEVEL`](crate::limits::ACCOUNTS_LEVEL) on.
+    /// Creates an account. Repeating it with the same name and secret has no further effect. Requires
+    /// [`ACCOUNTS_LEVEL`](crate::limits::ACCOUNTS_LEVEL).
     CreateAccount(Box<NewAccount>),
-    /// Remove an account: its token is worth nothing from then on.
+    /// Removes an account, which revokes its token.
     RemoveAccount {
-        /// Its name.
+        /// The account to remove.
         account: AccountId,
     },
-    /// Make an account in a team. From [`CACHES_LEVEL`](crate::limits::CACHES_LEVEL) on.
+    /// Creates an account that belongs to a team. Requires [`CACHES_LEVEL`](crate::limits::CACHES_LEVEL).
     CreateTeamAccount {
-        /// The account.
+        /// The account to create.
         account: Box<NewAccount>,
-        /// Its team.
+        /// The team that the account belongs to.
         team: Arc<str>,
     },
-    /// Clean and check a free worker again, since its host has another fresh root than its receipt says. From
-    /// [`ROOTS_LEVEL`](crate::limits::ROOTS_LEVEL) on.
+    /// Cleans and checks a free worker again, because its host's fresh root differs from the one in its receipt.
+    /// Requires [`ROOTS_LEVEL`](crate::limits::ROOTS_LEVEL).
     RecheckWorker {
-        /// The worker.
+        /// The worker to check.
         worker: WorkerId,
-        /// Its token when that was seen.
+        /// The worker's token at the time the difference was noticed.
         token: Token,
     },
-    /// End a job's lease or its waiting, and nothing else: the worker stays in use. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    /// Ends a job's lease or its wait, leaving the worker in service. Requires
+    /// [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL).
     StopJob {
-        /// The job.
+        /// The job to stop.
         job: LiveJob,
-        /// Who asks.
+        /// The name of the caller.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the caller gave.
         reason: Arc<str>,
     },
-    /// Let somebody into a job without its lease. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    /// Gives an account access to a job whose lease it does not hold. Requires
+    /// [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL).
     VisitJob {
         /// The job's worker.
         worker: WorkerId,
-        /// The job's id, for the event.
+        /// The job's ID, which is recorded in the event.
         job: JobId,
-        /// Who, and for what.
+        /// The visitor and the kind of access requested.
         visitor: Box<Visitor>,
     },
-    /// The holder gives its job another id and more labels. From [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL) on.
+    /// Changes the ID or labels of a running job at its holder's request. Requires
+    /// [`JOBS_LEVEL`](crate::limits::JOBS_LEVEL).
     DescribeJob {
-        /// The worker held.
+        /// The leased worker.
         worker: WorkerId,
-        /// Its epoch.
+        /// The epoch of the lease.
         epoch: Token,
-        /// SHA-256 of the secret presented.
+        /// The SHA-256 hash of the lease secret that the caller presented.
         secret: SecretHash,
-        /// The job's id from now on; `None` keeps it.
+        /// The job's new ID, or `None` to keep the current one.
         job: Option<JobId>,
-        /// Labels to add or replace.
+        /// The labels to add or replace.
         labels: Box<Labels>,
     },
-    /// Timed: jobs have waited for workers whose jobs make way. From [`SHARING_LEVEL`](crate::limits::SHARING_LEVEL) on.
+    /// Preempts jobs whose workers other jobs have been waiting for. Requires
+    /// [`SHARING_LEVEL`](crate::limits::SHARING_LEVEL).
     AskToMakeWay {
-        /// The pool.
+        /// The pool in which to preempt jobs.
         pool: PoolId,
     },
 }
 
 impl Command {
-    /// The command's name, for logs and metrics.
+    /// Returns the command's name, for logs and metrics.
     pub fn name(&self) -> &'static str {
         self.into()
     }
 }
 
 impl Command {
-    /// The feature level from which on it may be in the log: replicas of an earlier release cannot read it.
+    /// Returns the feature level that the cluster needs before this command may enter the log. Replicas of earlier
+    /// releases cannot decode it.
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
@@ -336,8 +342,8 @@ impl Command {
         }
     }
 
-    /// Whether it is about few workers, however many there are: then to apply it takes microseconds. One session may have a
-    /// thousand workers, and a pool all of them.
+    /// Returns `true` if the command affects only a few workers regardless of the cluster's size, so that applying it
+    /// takes microseconds. Commands on sessions and pools may affect thousands.
     pub fn is_small(&self) -> bool {
         const FEW: usize = 64;
         match self {
@@ -359,178 +365,180 @@ impl Command {
     }
 }
 
-/// What a group starts from.
+/// The parameters that initialize a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bootstrap {
-    /// The cluster's id.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Wall time, for the start of the token counter.
+    /// The wall-clock time in Unix milliseconds, which seeds the token counter.
     pub unix_ms: u64,
-    /// The voters, for majorities of digests.
+    /// The initial voters, a majority of which must agree on each digest.
     pub voters: BTreeSet<ReplicaId>,
 }
 
-/// An account to be made.
+/// The parameters of a new account.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewAccount {
-    /// Its name.
+    /// The account's name.
     pub account: AccountId,
-    /// SHA-256 of its token.
+    /// The SHA-256 hash of the account's access token.
     pub secret: SecretHash,
-    /// What it is for.
+    /// The role that determines the account's permissions.
     pub role: Role,
-    /// For which pools.
+    /// The pools that the account may access.
     pub pools: Scope,
-    /// How long it lives; `None`: until it is removed.
+    /// How long the account is valid, or `None` if it lasts until it is removed.
     pub lifetime: Option<Millis>,
-    /// How many agents may join by it; `None`: any number.
+    /// The number of agents that may join with this account, or `None` if unlimited.
     pub uses: Option<u32>,
-    /// The account by which an agent joins: a new agent takes one of its uses.
+    /// The join account that an agent presented. A new agent consumes one of its uses.
     pub join: Option<AccountId>,
-    /// Who asks.
+    /// The name of the caller.
     pub actor: Arc<str>,
 }
 
-/// An agent's presence.
+/// An agent's request to open a session, which describes its host and workers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSession {
-    /// The agent.
+    /// The agent's ID.
     pub agent: AgentId,
-    /// SHA-256 of its key.
+    /// The SHA-256 hash of the agent's key.
     pub key: SecretHash,
-    /// Counted up and synced in the agent's state folder before each open.
+    /// A counter that the agent increments and syncs to its state directory before each open.
     pub incarnation: u64,
-    /// The machine it runs on.
+    /// The ID of the machine that the agent runs on.
     pub machine: Arc<str>,
-    /// The boot of that machine.
+    /// The boot ID of the agent's machine.
     pub boot: Arc<str>,
-    /// Where it serves executions.
+    /// The address at which the agent serves executions.
     pub endpoint: Arc<str>,
-    /// What its host can do, by name.
+    /// The names of the capabilities that the host supports.
     pub capabilities: Vec<Arc<str>>,
-    /// What its host cannot do, by name.
+    /// The names of the capabilities that the host lacks.
     pub missing_capabilities: Vec<Arc<str>>,
-    /// The agent's version, for people.
+    /// The agent's version, for display only.
     pub version: Arc<str>,
-    /// Its workers.
+    /// The workers that the agent serves.
     pub workers: Vec<WorkerPresence>,
 }
 
-/// One worker as its agent presents it.
+/// A worker as its agent reports it when opening a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerPresence {
-    /// Its name.
+    /// The worker's ID.
     pub worker: WorkerId,
-    /// What selectors ask about.
+    /// The labels that selectors match against.
     pub labels: Labels,
-    /// What is unique to it.
+    /// Metadata specific to this worker, which selectors ignore.
     pub annotations: BTreeMap<Arc<str>, Arc<str>>,
-    /// The epoch that `job` speaks of; another epoch than the live one is ignored.
+    /// The epoch of the lease that `job` refers to. `job` is ignored unless this is the live epoch.
     pub epoch: Option<Token>,
-    /// Whether that epoch's job lives.
+    /// Whether the job of that lease still exists on the host.
     pub job: JobPresence,
 }
 
-/// Whether the job of an epoch lives on the agent's host.
+/// Whether a lease's job still exists on the agent's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum JobPresence {
-    /// It runs, ended with a recorded status, or none was started.
+    /// The job is running, has ended with a recorded status, or was never started.
     Alive,
-    /// There was one, and its boot id or lease folder is gone.
+    /// The job was started, but the host has rebooted or the lease's directory is gone.
     Lost,
 }
 
-/// A request for a worker.
+/// A request to lease a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireWorker {
-    /// From which pool.
+    /// The pool to lease from.
     pub pool: PoolId,
-    /// Which workers fit.
+    /// The selector that the worker's labels must match.
     pub selector: Selector,
-    /// Only this worker fits.
+    /// The name of a specific worker to lease, if no other will do.
     pub name: Option<Arc<str>>,
-    /// The holder's work.
+    /// The ID of the job that will use the worker.
     pub job: JobId,
-    /// Labels of the job.
+    /// The labels of the job.
     pub job_labels: Labels,
-    /// Who asks.
+    /// The name of the client that will hold the lease.
     #[serde(deserialize_with = "crate::id::shared")]
     pub holder: Arc<str>,
-    /// SHA-256 of the lease secret that the client made.
+    /// The SHA-256 hash of the lease secret that the client generated.
     pub secret: SecretHash,
-    /// TTL, within the pool's bounds; `None`: the pool's.
+    /// The lease's time to live, limited by the pool's bounds, or `None` for the pool's default.
     pub ttl: Option<Millis>,
-    /// How long to wait when no worker is free.
+    /// How long to wait if no worker is free.
     pub wait: Millis,
-    /// Higher goes first; capped by the pool.
+    /// The priority in the queue, capped by the pool. Higher values are served first.
     pub priority: u32,
 }
 
-/// How far one run is.
+/// An agent's report of how far a cleaning run has progressed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunProgress {
-    /// The worker.
+    /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The run.
+    /// The token of the run.
     pub run: Token,
-    /// The session that says so.
+    /// The session of the reporting agent.
     pub session: SessionId,
-    /// Queued or Started.
+    /// The stage that the run has reached, either `Queued` or `Started`.
     pub stage: RunStage,
 }
 
-/// What an operator asks of a worker.
+/// An action that an operator performs on a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Out of the offer, where it is.
+    /// Excludes the worker from new leases.
     Cordon,
-    /// Back into the offer; also ends a drain and takes back what was to come after it.
+    /// Removes the cordon. This also ends a drain and cancels the move that was to follow it.
     Uncordon,
-    /// Cordon, and end the lease at the deadline.
+    /// Cordons the worker and ends its lease at a deadline.
     Drain {
-        /// Log time from now until the lease is ended; zero is `--now`.
+        /// The time until the lease is ended. Zero corresponds to `--now`.
         within: Millis,
-        /// Where to go afterwards.
+        /// The state that the worker moves to afterward.
         then: Then,
     },
-    /// To Maintenance: at once, or after the lease or the cleaning.
+    /// Moves the worker to Maintenance, after its current lease or cleaning if it has one.
     Maintain {
-        /// End a lease first.
+        /// Whether to end the current lease immediately.
         now: bool,
     },
-    /// From Maintenance back through cleaning; on a Busy or Cleaning worker it takes back what was ordered to follow.
+    /// Brings the worker back from Maintenance through a cleaning. On a Busy or Cleaning worker, cancels the pending
+    /// move.
     Resume,
-    /// To Retired: at once, or after the lease or the cleaning.
+    /// Retires the worker, after its current lease or cleaning if it has one.
     Retire {
-        /// End a lease first.
+        /// Whether to end the current lease immediately.
         now: bool,
     },
-    /// Let another agent register this name.
+    /// Allows another agent to register a worker with this name.
     Release,
-    /// Keep it as it is, for inspection: stop only, then Maintenance(Held).
+    /// Preserves the worker for inspection: its job is stopped without a cleaning, and it moves to Maintenance with the
+    /// reason `Held`.
     Hold {
-        /// End a lease first.
+        /// Whether to end the current lease immediately.
         now: bool,
     },
-    /// One of the others, meant for the job that the operator saw: refused once another lease or none holds the worker. From
-    /// [`LEASE_ORDERS_LEVEL`](crate::limits::LEASE_ORDERS_LEVEL) on.
+    /// Performs another operation only if a specific lease still holds the worker. Requires
+    /// [`LEASE_ORDERS_LEVEL`](crate::limits::LEASE_ORDERS_LEVEL).
     OfLease {
-        /// The epoch of that lease.
+        /// The epoch of the lease that must hold the worker.
         epoch: Token,
-        /// What to do.
+        /// The operation to perform.
         operation: Box<Operation>,
     },
 }
 
-/// What is trimmed.
+/// The table that a `Trim` command deletes rows from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TrimTable {
-    /// Events beyond their age or number.
+    /// Events that exceed the maximum age or count.
     Events,
     /// Ended returns, with their runs and receipts.
     Returns,
-    /// Outcome rows and client rows beyond their `not_after`.
+    /// Request outcomes and clients whose retry window has passed.
     Outcomes,
-    /// Job keys that nothing has counted against for as long as their pool counts.
+    /// Job keys with no strike within their pool's window.
     JobKeys,
 }

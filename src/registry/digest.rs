@@ -1,16 +1,18 @@
-//! The state digest: a sum of row hashes, kept incrementally.
+//! The state digest, an incrementally maintained sum of row hashes.
 //!
-//! Each row (table, key and value bytes) has a 128-bit hash; the digest is their wrapping sum. Changing a row subtracts
-//! the old hash and adds the new one, so an entry costs only what it changed, and the order of rows does not matter.
+//! Each row has a 128-bit hash of its table, key and value, and the digest is their wrapping sum. Changing a row
+//! subtracts the old hash and adds the new one, so an entry pays only for the rows that it changed, and row order does
+//! not matter.
 //!
-//! Invariants
-//! * Equal tables, equal digest; it covers every row but the one that holds the revision.
+//! # Invariants
+//!
+//! * Equal tables have equal digests. The digest covers every row except the one that holds the revision.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Digest of a state.
+/// A checksum of the whole state, which replicas compare to detect divergence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 16]);
 

@@ -1,20 +1,21 @@
-//! The reconciler: what the clock demands of a state, as commands that the leader proposes.
+//! The reconciler, which computes the commands that are due at the state's log time so that the leader can propose
+//! them.
 //!
-//! `due` reads the indexes and lists what must be proposed; apply judges each again, so two leaders asking at once do no
-//! harm. It knows only the state: what follows from silent agents, vanished clients and digests is proposed by the loops that
-//! see them.
+//! `due` reads the indexes and lists the commands. `apply` validates each again, so duplicates from two leaders are
+//! harmless. `due` depends only on the state, not on a clock or on the caller. Commands about silent agents,
+//! disconnected clients and digests are proposed by the server tasks that observe them.
 //!
 //! ```text
 //!   Busy ──> EndLease    Cleaning ──> EndRun        Ready ──> Admit      Available ──> BeginIdleCheck
 //!   Lost ──> GiveUp      Maintenance ──> Retry | GiveUp   Retired ──> Remove     waiter ──> Expire
 //! ```
 //!
-//! Invariants
-//! * Applying its answer, and again until it is empty, comes to an end: each command removes its own cause.
-//! * The order is: pending grants, deleted pools, admissions, deadlines by their time, jobs that are to make way, workers of
-//!   suspended probes and of outages, trims; so every replica and every test sees the same list. Where it is cut, trims wait.
+//! # Invariants
 //!
-//! Never here: a clock, a decision that depends on the caller.
+//! * Repeatedly applying the result eventually yields an empty list, because each command removes its own cause.
+//! * The order is fixed, so every replica and test sees the same list: pending grants, deleted pools, admissions,
+//!   deadlines by time, preemptions, retries for suspended probes and outages, and trims. If the list is truncated,
+//!   trims are dropped first.
 
 use crate::command::{Command, TrimTable};
 use crate::id::{PoolId, WorkerId};
@@ -24,10 +25,11 @@ use crate::state::State;
 use crate::time::LogTime;
 use crate::worker::WorkerState;
 
-/// Rows that one answer can have trimmed: more need not be counted, and are listed again when these are gone.
+/// The most rows that the commands of one call can trim. Any further rows are listed by a later call.
 const TRIMMED_MAX: usize = limits::TRIM_ROWS_PER_ENTRY_MAX;
 
-/// At most [`DUE_MAX`](crate::limits::DUE_MAX) commands that are due at the state's log time. O(what is due).
+/// Returns up to [`DUE_MAX`](crate::limits::DUE_MAX) commands that are due at the state's log time. The cost is
+/// proportional to the number of due commands.
 pub fn due(state: &State) -> Vec<Command> {
     let mut commands = Vec::new();
     if state.group().diverged.is_some() {
@@ -68,12 +70,12 @@ pub fn due(state: &State) -> Vec<Command> {
     commands
 }
 
-/// Whether any deadline is pending, however far: while one is the leader must write ticks.
+/// Returns `true` if any deadline is pending, however distant. The leader must write ticks as long as one is.
 pub fn has_deadline(state: &State) -> bool {
     !state.index.timers.is_empty() || !state.deadlines.is_empty()
 }
 
-/// What follows for a worker whose deadline has come.
+/// Returns the command for a worker whose deadline has passed.
 fn of_worker(state: &State, id: &WorkerId) -> Command {
     let row = state.worker(id).expect("the index lists only workers that exist");
     let (worker, token) = (id.clone(), row.token);
@@ -91,7 +93,7 @@ fn of_worker(state: &State, id: &WorkerId) -> Command {
     }
 }
 
-/// As many idle checks as the pool may have at once.
+/// Adds the due idle checks of a pool, up to the number that it may run concurrently.
 fn idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
     let index = state.index.pools.get(pool).expect("the index lists only pools that exist");
     let ripe = index.idle.iter().take_while(|(at, _)| *at <= until);
@@ -102,7 +104,7 @@ fn idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<
     }
 }
 
-/// Workers in Maintenance for a suspended probe alone: they are retried at once.
+/// Adds an immediate retry for each worker that is in Maintenance only because of a suspended probe.
 fn suspended_probes(state: &State, commands: &mut Vec<Command>) {
     for (pool, probe) in &state.index.suspended {
         let workers = state.index.pools.get(pool).and_then(|index| index.failed_probes.get(probe));
@@ -122,7 +124,7 @@ fn outage_retries(state: &State, commands: &mut Vec<Command>) {
     }
 }
 
-/// Trims, each of a bounded number of rows, once the slack is over.
+/// Adds `Trim` commands for the tables that exceed their retention by more than the slack.
 fn trims(state: &State, commands: &mut Vec<Command>) {
     let now = state.log_time();
     let mut trim = |table, rows: usize| {

@@ -1,26 +1,26 @@
-//! Deadlines of workers' states and of remembered outcomes, by their slots.
+//! An index of deadlines, keyed by table slot, for worker states and recorded outcomes.
 //!
-//! Most are moved or removed long before they are due. So a deadline that is some seconds ahead is only noted, and is sorted in
-//! when it has stayed the same for some seconds.
+//! Most deadlines are moved or removed long before they are due. A deadline that is more than a few seconds away is
+//! therefore only queued at first, and enters the sorted index once it has stayed unchanged for a few seconds.
 //!
-//! Invariants
-//! * The order has every end that is less than [`YOUNG`] ahead.
-//! * An entry notes at most [`NOTED_MAX`]: those that still stand are ordered by a later one, which may be small.
+//! # Invariants
 //!
-//! Never here: what follows from an end.
+//! * The sorted index contains every deadline that is less than [`YOUNG`] away.
+//! * One log entry defers at most [`NOTED_MAX`] deadlines, which bounds the work that it leaves for a later entry.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::limits;
 use crate::time::{LogTime, Millis};
 
-/// An end takes its place when it has stood so long; one that is less than twice as far ahead at once.
+/// How long a deadline must stay unchanged before it is indexed. Deadlines due within twice this time are indexed
+/// immediately.
 const YOUNG: Millis = Millis::secs(5);
-/// Ends that one entry may only note, as many as a full frame of acquires and returns has. One that opens sessions has a thousand
-/// for each, and orders the others itself.
+/// The most deadlines that one log entry may defer, which is enough for a full frame of acquires and returns. An entry
+/// that sets more, such as one that opens sessions, indexes the rest immediately.
 const NOTED_MAX: usize = limits::FRAME_COMMANDS_MAX;
 
-/// An end that may not have its place yet.
+/// A deadline that is waiting to enter the sorted index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Young {
     since: LogTime,
@@ -28,21 +28,21 @@ struct Young {
     slot: u32,
 }
 
-/// Ends of things with these names.
+/// The deadlines of the rows in a table whose keys have type `K`.
 #[derive(Debug, Clone)]
 pub(crate) struct Ends<K> {
-    /// By slot; [`LogTime::MAX`] is none.
+    /// The deadline of each slot, or [`LogTime::MAX`] if it has none.
     ends: Vec<LogTime>,
-    /// Whether the order has it, by slot.
+    /// Whether each slot's deadline is in the sorted index.
     ordered: Vec<bool>,
     order: BTreeSet<(LogTime, K)>,
     young: VecDeque<Young>,
-    /// How many this entry has noted.
+    /// The number of deadlines that the current log entry has deferred.
     noted: usize,
 }
 
 impl<K: Ord> Ends<K> {
-    /// What a slot takes here, whether the thing in it has an end or not.
+    /// The memory used per slot, whether or not it has a deadline.
     #[cfg(test)]
     pub(crate) const SLOT_BYTES: usize = size_of::<LogTime>() + size_of::<bool>();
 
@@ -50,7 +50,7 @@ impl<K: Ord> Ends<K> {
         Self { ends: Vec::new(), ordered: Vec::new(), order: BTreeSet::new(), young: VecDeque::new(), noted: 0 }
     }
 
-    /// All at once, which is faster than one by one.
+    /// Builds the index from all deadlines at once, which is faster than inserting them one by one.
     pub(crate) fn of(all: impl Iterator<Item = (u32, K, LogTime)>) -> Self {
         let mut ends = Self::new();
         let mut order = Vec::new();
@@ -72,12 +72,12 @@ impl<K: Ord> Ends<K> {
         slot
     }
 
-    /// When the thing in a slot is over.
+    /// Returns the deadline of a slot, or [`LogTime::MAX`] if it has none.
     pub(crate) fn get(&self, slot: u32) -> LogTime {
         self.ends.get(slot as usize).copied().unwrap_or(LogTime::MAX)
     }
 
-    /// The thing in a slot, which has this name, is over then.
+    /// Sets the deadline of a slot. `name` returns the key of the row in that slot.
     pub(crate) fn set(&mut self, slot: u32, name: impl Fn() -> K, end: LogTime, now: LogTime) {
         let at = self.reach(slot);
         let before = std::mem::replace(&mut self.ends[at], end);
@@ -98,12 +98,13 @@ impl<K: Ord> Ends<K> {
         }
     }
 
-    /// An entry begins, and log time may have gone on: ends that have stood long enough take their places.
+    /// Indexes the deferred deadlines that have stayed unchanged for long enough. Must be called at the start of each
+    /// log entry.
     pub(crate) fn age(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
         self.noted = 0;
         while let Some(young) = self.young.pop_front_if(|young| young.since + YOUNG <= now) {
             let at = young.slot as usize;
-            // It may have got another meanwhile, or the same again.
+            // The slot may have a different deadline by now, or may have been given the same one twice.
             if self.ends[at] == young.end
                 && !self.ordered[at]
                 && let Some(name) = name(young.slot)
@@ -113,18 +114,19 @@ impl<K: Ord> Ends<K> {
         }
     }
 
-    /// The ends in their order, with all that are near.
+    /// Returns the indexed deadlines in order, which include all that are due soon.
     pub(crate) const fn order(&self) -> &BTreeSet<(LogTime, K)> {
         &self.order
     }
 
-    /// Whether nothing has an end, near or far.
+    /// Returns `true` if no slot has a deadline, whether indexed or deferred.
     pub(crate) fn is_empty(&self) -> bool {
         let stands = |young: &Young| self.ends[young.slot as usize] == young.end;
         self.order.is_empty() && !self.young.iter().rev().any(stands)
     }
 
-    /// Whether the order has all that it must, and nothing else. O(all).
+    /// Checks that the sorted index contains exactly the deadlines that it should. Takes time linear in the number of
+    /// slots.
     pub(crate) fn check(&self, now: LogTime, name: impl Fn(u32) -> Option<K>) -> Result<(), String> {
         let young: BTreeSet<_> = self.young.iter().map(|young| (young.slot, young.end)).collect();
         for ((slot, end), ordered) in (0..).zip(&self.ends).zip(&self.ordered) {

@@ -1,8 +1,9 @@
-//! Past facts: what watchers see, in the order of (revision, ordinal).
+//! The events that watchers receive, ordered by revision and ordinal.
 //!
-//! Invariants
-//! * One [`Fact::Worker`] per transition, appended in the entry that made it.
-//! * No secret, nor a secret's hash.
+//! # Invariants
+//!
+//! * Each transition emits exactly one [`Fact::Worker`], in the log entry that made it.
+//! * Events contain no secrets and no hashes of secrets.
 
 mod words;
 
@@ -21,24 +22,25 @@ use crate::sharing::Grounds;
 use crate::time::{LogTime, Millis};
 use crate::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, Then, Verdict};
 
-/// One fact with its time. Its revision is the entry's, its ordinal its position there.
+/// A fact and the time at which it happened. Its revision is that of the log entry, and its ordinal is its position
+/// among the entry's events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Log time.
+    /// The log time of the event.
     pub at: LogTime,
-    /// The leader's wall clock, for people.
+    /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
-    /// The term of the entry.
+    /// The Raft term of the log entry.
     pub term: u64,
-    /// Where it is about a worker: its labels after it happened. Watches with a selector decide by them, so that they
-    /// show the same at any time, and workers that are gone.
+    /// The worker's labels after the event, if the event is about a worker. Watches match their selector against these,
+    /// so that a replay gives the same result even after the worker has changed or been removed.
     pub labels: Option<Arc<Labels>>,
-    /// What happened.
+    /// The change that the event describes.
     pub fact: Fact,
 }
 
 impl Event {
-    /// Whether it is about a worker that a selector fits, or fitted until this very event.
+    /// Returns `true` if the event is about a worker that matches `selector`, or that matched it until this event.
     pub fn fits(&self, selector: &Selector) -> bool {
         let before = match &self.fact {
             Fact::WorkerNoted { note: Note::LabelsChanged { before }, .. } => Some(before),
@@ -48,167 +50,169 @@ impl Event {
     }
 }
 
-/// What happened.
+/// A change in the registry that an event reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Fact {
-    /// A worker was registered, moved from state to state, or its row was removed.
+    /// A worker was registered, changed state or was removed.
     Worker(Box<WorkerMoved>),
-    /// Something about a worker that is no transition.
+    /// Something happened to a worker without changing its state.
     WorkerNoted {
-        /// The worker.
+        /// The affected worker.
         worker: WorkerId,
-        /// Its state.
+        /// The worker's current state.
         state: StateKind,
-        /// What.
+        /// The details of what happened.
         note: Note,
     },
-    /// A return came to its end.
+    /// A return ended.
     ReturnEnded(Box<ReturnEnded>),
     /// A pool was created.
     PoolCreated {
-        /// The pool.
+        /// The new pool.
         pool: PoolId,
-        /// Its generation.
+        /// The pool's initial generation.
         generation: u64,
-        /// By whom.
+        /// The name of the caller that created the pool.
         actor: Arc<str>,
     },
-    /// A pool was changed.
+    /// A pool's settings were updated.
     PoolUpdated {
-        /// The pool.
+        /// The updated pool.
         pool: PoolId,
-        /// Its generation.
+        /// The pool's new generation.
         generation: u64,
-        /// By whom.
+        /// The name of the caller that updated the pool.
         actor: Arc<str>,
     },
     /// A pool was deleted.
     PoolDeleted {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
-        /// By whom.
+        /// The name of the caller that deleted the pool.
         actor: Arc<str>,
     },
-    /// A job key left so many workers dirty that jobs with it get none any more.
+    /// A job key was blocked because its jobs left too many workers dirty.
     JobKeyFenced {
-        /// Its pool.
+        /// The pool in which the key is blocked.
         pool: PoolId,
-        /// The key.
+        /// The blocked job key.
         key: Arc<str>,
-        /// The workers, oldest first.
+        /// The workers that were left dirty, oldest first.
         workers: Vec<Arc<str>>,
     },
     /// An operator unblocked a job key.
     JobKeyUnfenced {
-        /// Its pool.
+        /// The pool in which the key was blocked.
         pool: PoolId,
-        /// The key.
+        /// The unblocked job key.
         key: Arc<str>,
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         because: Arc<str>,
     },
-    /// So many workers went to Maintenance for a probe that it is suspect itself: receipts are judged without it.
+    /// A probe was suspended because it sent too many workers to Maintenance. Its results are ignored until it is
+    /// resumed.
     ProbeSuspended {
-        /// Its pool.
+        /// The pool that has the probe.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
-        /// Workers that went to Maintenance for it, within the pool's window.
+        /// The number of workers that the probe sent to Maintenance within the pool's window.
         workers: u64,
-        /// Of so many.
+        /// The number of workers in the pool that are not Retired.
         of: u64,
     },
-    /// A probe is judged again: an operator said so, or changed it.
+    /// A suspended probe counts again, because an operator resumed or changed it.
     ProbeResumed {
-        /// Its pool.
+        /// The pool that has the probe.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason why the probe was resumed.
         because: Arc<str>,
     },
-    /// The same of a step. It goes on to be judged: what it sees may be what jobs leave behind.
+    /// A cleaning step sent so many workers to Maintenance that it may be faulty. It is still enforced, since it may be
+    /// detecting real leftovers.
     StepSuspect {
-        /// Its pool.
+        /// The pool that has the step.
         pool: PoolId,
-        /// The step.
+        /// The name of the step.
         step: Arc<str>,
-        /// Workers that went to Maintenance for it, within the pool's window.
+        /// The number of workers that the step sent to Maintenance within the pool's window.
         workers: u64,
-        /// Of so many.
+        /// The number of workers in the pool that are not Retired.
         of: u64,
     },
-    /// A session began.
+    /// An agent opened a session.
     SessionOpened {
-        /// The agent.
+        /// The agent that opened the session.
         agent: AgentId,
-        /// The session.
+        /// The new session.
         session: SessionId,
-        /// The session that it ended, if one was live.
+        /// The agent's previous session, if it was still live.
         replaced: Option<SessionId>,
     },
-    /// A session was ended.
+    /// An agent's session ended.
     SessionEnded {
-        /// The agent.
+        /// The agent whose session ended.
         agent: AgentId,
-        /// The session.
+        /// The ended session.
         session: SessionId,
     },
-    /// An acquire began to wait.
+    /// An acquire joined a wait queue.
     WaiterQueued {
-        /// Its pool.
+        /// The pool in which the acquire waits.
         pool: PoolId,
-        /// The waiter.
+        /// The new waiter.
         waiter: WaiterId,
-        /// Its job.
+        /// The job that is waiting.
         job: JobId,
-        /// Its request.
+        /// The acquire's request ID, if it has one.
         request: Option<RequestId>,
     },
-    /// A waiter is over.
+    /// An acquire stopped waiting.
     WaiterEnded {
-        /// Its pool.
+        /// The pool in which the acquire waited.
         pool: PoolId,
-        /// The waiter.
+        /// The waiter that ended.
         waiter: WaiterId,
-        /// Its request.
+        /// The acquire's request ID, if it has one.
         request: Option<RequestId>,
-        /// How.
+        /// The way in which the wait ended.
         end: WaiterEnd,
-        /// How long it had waited.
+        /// How long the acquire waited.
         waited: Millis,
     },
-    /// The group began.
+    /// The cluster was initialized.
     Bootstrapped {
-        /// The cluster.
+        /// The ID of the new cluster.
         cluster: ClusterId,
     },
     /// The feature level was raised.
     FeatureLevelRaised {
-        /// To this.
+        /// The new feature level.
         level: u32,
     },
-    /// A majority of the voters has this digest at the mark.
+    /// A majority of the voters reported the same digest for a mark.
     DigestAgreed {
-        /// The mark.
+        /// The revision of the mark.
         mark: Revision,
-        /// The digest.
+        /// The agreed digest.
         digest: Digest,
-        /// Replicas that reported another one: they must stop.
+        /// The replicas that reported a different digest and must stop.
         differing: Vec<ReplicaId>,
     },
-    /// Two digests at one mark and no majority yet: writes are refused until there is one.
+    /// Replicas reported different digests for a mark, and none has a majority yet. Writes are refused until one does.
     DigestDiverged {
-        /// The mark.
+        /// The revision of the disputed mark.
         mark: Revision,
     },
     /// More than half of a pool's workers are failing their checks for the same reason.
     PoolOutageBegan {
-        /// The pool.
+        /// The affected pool.
         pool: PoolId,
         /// The reason for which the workers are in Maintenance.
         cause: MaintenanceReason,
@@ -219,258 +223,260 @@ pub enum Fact {
     },
     /// At most half of the pool's workers are still failing for the reason that caused an outage.
     PoolOutageEnded {
-        /// The pool.
+        /// The affected pool.
         pool: PoolId,
         /// The reason that caused the outage.
         cause: MaintenanceReason,
     },
 }
 
-/// A transition of a worker.
+/// The details of a worker's state transition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerMoved {
-    /// The worker.
+    /// The worker that changed state.
     pub worker: WorkerId,
-    /// What was done; `None` where the row was made or removed.
+    /// The step of the transition table, or `None` if the worker was created or removed.
     pub step: Option<Step>,
-    /// The state before; `None` for a new row.
+    /// The previous state, or `None` for a new worker.
     pub from: Option<StateKind>,
-    /// The state after; `None` for a removed row.
+    /// The new state, or `None` for a removed worker.
     pub to: Option<StateKind>,
-    /// Why it is cleaned, where `to` or `from` is Cleaning.
+    /// The reason for the cleaning, if `to` or `from` is Cleaning.
     pub cause: Option<Cause>,
-    /// Why it is in maintenance, where `to` is Maintenance.
+    /// The reason for the maintenance, if `to` is Maintenance.
     pub reason: Option<MaintenanceReason>,
-    /// Why it is retired, where `to` is Retired.
+    /// The reason for the retirement, if `to` is Retired.
     pub retired: Option<RetiredReason>,
-    /// How the closed run was judged, where a run was closed.
+    /// The verdict of the cleaning run that this transition closed, if any.
     pub verdict: Option<Verdict>,
-    /// The lease that begins or ends here.
+    /// The epoch of the lease that this transition begins or ends.
     pub epoch: Option<Token>,
-    /// That lease's job.
+    /// The job of the lease that this transition begins or ends.
     pub job: Option<JobId>,
-    /// The open run after a step into Cleaning, else the run closed by it.
+    /// The run that a transition into Cleaning opened, or otherwise the run that it closed.
     pub run: Option<Token>,
-    /// Its attempt.
+    /// The attempt number of `run`.
     pub attempt: Option<u32>,
     /// The return that the run belongs to.
     pub return_id: Option<Token>,
-    /// The agent that the row belongs to.
+    /// The agent that owns the worker.
     pub agent: AgentId,
-    /// The session that served it before the step.
+    /// The session that served the worker before the transition.
     pub session: Option<SessionId>,
-    /// How long it had been in the state before; for a rerun, how long that run was open.
+    /// The time spent in the previous state. For a rerun, this is the duration of the previous run.
     pub elapsed: Millis,
-    /// The operator, where one acted.
+    /// The operator who caused the transition, if any.
     pub actor: Option<Arc<str>>,
-    /// The operator's reason; of a grant, [`WARM`](crate::warm::WARM) where the worker is.
+    /// The operator's reason. For a grant, this is [`WARM`](crate::warm::WARM) if the worker has the job's cache.
     pub because: Option<Arc<str>>,
-    /// What was seen, where the step is a judgment.
+    /// The evidence from the receipt that caused the transition, if any.
     pub evidence: Option<Evidence>,
 }
 
-/// Something about a worker that is no transition.
+/// Something that happened to a worker without changing its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Note {
-    /// The agent has taken its run on, or started it.
+    /// The agent queued or started the worker's cleaning run.
     RunProgressed {
-        /// The run.
+        /// The token of the run.
         run: Token,
-        /// How far it is.
+        /// The stage that the run reached.
         stage: RunStage,
-        /// When it is late now.
+        /// The run's new deadline.
         deadline: LogTime,
     },
-    /// A waiter's grant was claimed.
+    /// A client claimed the lease that was granted to its waiter.
     LeaseClaimed {
-        /// The epoch.
+        /// The epoch of the claimed lease.
         epoch: Token,
     },
-    /// The worker is Busy and its agent fell silent.
+    /// The agent of a Busy worker went silent.
     AgentSilent {
-        /// The epoch.
+        /// The epoch of the worker's lease.
         epoch: Token,
     },
-    /// The worker is Busy and its agent is back.
+    /// The agent of a Busy worker reconnected.
     AgentBack {
-        /// The epoch.
+        /// The epoch of the worker's lease.
         epoch: Token,
-        /// The new session.
+        /// The agent's new session.
         session: SessionId,
     },
-    /// The job of the live lease is lost; the lease can only be returned.
+    /// The job of the current lease was lost. The lease can be returned but not renewed.
     JobInterrupted {
-        /// The epoch.
+        /// The epoch of the interrupted lease.
         epoch: Token,
-        /// When it ends.
+        /// The time at which the lease ends.
         deadline: LogTime,
     },
-    /// An operator cordoned it.
+    /// An operator cordoned the worker.
     Cordoned {
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         because: Arc<str>,
     },
-    /// An operator took the cordon back.
+    /// An operator removed the worker's cordon.
     Uncordoned {
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         because: Arc<str>,
     },
-    /// An operator drains it.
+    /// The worker is being drained, by an operator or for preemption.
     Draining {
-        /// The lease ends here.
+        /// The time at which the lease is ended.
         deadline: LogTime,
-        /// Where it goes afterwards.
+        /// The state that the worker moves to afterward.
         then: Then,
-        /// By whom.
+        /// The name of the actor that started the drain.
         actor: Arc<str>,
-        /// Why.
+        /// The reason for the drain.
         because: Arc<str>,
     },
-    /// An operator ordered what comes after the lease or the cleaning.
+    /// An operator chose the state that the worker moves to after its current lease or cleaning.
     NextOrdered {
-        /// What.
+        /// The requested state.
         then: Then,
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         because: Arc<str>,
     },
-    /// An operator lets another agent have the name.
+    /// An operator allowed another agent to register the worker's name.
     Released {
-        /// By whom.
+        /// The name of the operator.
         actor: Arc<str>,
-        /// Why.
+        /// The reason that the operator gave.
         because: Arc<str>,
     },
-    /// Its labels or annotations changed.
+    /// The worker's labels or annotations changed.
     LabelsChanged {
-        /// The labels until now.
+        /// The worker's previous labels.
         before: Arc<Labels>,
     },
-    /// Its labels would have made one class too many: it keeps the old ones.
+    /// The worker keeps its old labels, because the new ones would exceed the pool's limit on distinct label sets.
     LabelsKept,
-    /// Its agent knows that it is retired.
+    /// The agent acknowledged the worker's retirement.
     RetiredAcknowledged,
-    /// Its holder, the job's status or a file in the job's folder said more than how the job ended.
+    /// The worker was declared broken or not reusable, by its holder, by the job's exit code or by a file in the job's
+    /// directory.
     Declared {
-        /// What.
+        /// The declaration that was made.
         declared: Declaration,
-        /// The lease's job, where it is known.
+        /// The job of the lease, if known.
         job: Option<JobId>,
     },
-    /// Different jobs failed on it in a row: it goes to Maintenance instead of Ready.
+    /// The worker was quarantined because several different jobs failed on it in a row. It goes to Maintenance instead
+    /// of Ready.
     Fenced {
-        /// The jobs' keys or ids, oldest first.
+        /// The keys or IDs of the failed jobs, oldest first.
         jobs: Vec<Arc<str>>,
     },
-    /// It went to Maintenance, recovered and went there again, too often: it waits for an operator.
+    /// The worker has entered Maintenance and recovered too often, and waits for an operator.
     Flapping {
-        /// Each time by reason and return, oldest first.
+        /// The reason and return of each time in Maintenance, oldest first.
         outages: Vec<Arc<str>>,
     },
-    /// Another worker of its agent reported something that its job may have left as well; it is Busy, and that is seen to at
-    /// its own return.
+    /// Another worker of the same agent found residue that this Busy worker's job may have left. This worker's own
+    /// return will check for it.
     Suspected {
-        /// The epoch.
+        /// The epoch of the suspected lease.
         epoch: Token,
-        /// Which worker reported it.
+        /// The worker that reported the residue.
         by: WorkerId,
     },
-    /// Somebody was let into a job that it has or had, without the job's lease.
+    /// An account was given access to a current or past job of the worker without holding its lease.
     JobVisited {
-        /// The job's lease.
+        /// The epoch of the job's lease.
         epoch: Token,
-        /// The job.
+        /// The visited job.
         job: JobId,
-        /// Who.
+        /// The name of the visitor.
         actor: Arc<str>,
-        /// To run commands; else only to read.
+        /// Whether the visitor may run commands, rather than only read.
         enters: bool,
     },
-    /// The holder gave its job another id or other labels.
+    /// The holder changed its job's ID or labels.
     JobDescribed {
-        /// The job's lease.
+        /// The epoch of the job's lease.
         epoch: Token,
-        /// The job's id from now on.
+        /// The job's new ID.
         job: JobId,
-        /// All its labels.
+        /// The job's complete labels after the change.
         labels: Arc<crate::selector::Labels>,
     },
 }
 
-/// The end of a return.
+/// The details of an ended return.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnEnded {
-    /// The worker.
+    /// The worker that was cleaned.
     pub worker: WorkerId,
-    /// The return.
+    /// The ID of the return.
     pub return_id: Token,
-    /// Why it was cleaned.
+    /// The reason why the worker was cleaned.
     pub cause: Cause,
-    /// The lease that it followed.
+    /// The epoch of the lease that preceded the return, if any.
     pub epoch: Option<Token>,
-    /// How it ended.
+    /// The result of the return.
     pub result: ReturnResult,
-    /// Runs used.
+    /// The number of cleaning attempts used.
     pub attempts: u32,
-    /// From its begin.
+    /// The duration of the return.
     pub took: Millis,
 }
 
-/// How a return ended.
+/// The result of a return.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReturnResult {
-    /// The receipt was accepted: the worker became Ready.
+    /// The receipt was accepted, and the worker became Ready.
     Clean,
-    /// The receipt was accepted, and a limit of reuse reached.
+    /// The receipt was accepted, but the worker was retired because it reached a reuse limit.
     Spent,
-    /// The receipt was accepted, and a holder or its job had declared that the worker must not be used again.
+    /// The receipt was accepted, but the holder or its job had declared that the worker must not be reused.
     NotReused,
-    /// The receipt was accepted, and an operator wanted the worker elsewhere.
+    /// The receipt was accepted, and the worker moved to the state that an operator had requested.
     Diverted(Then),
-    /// The worker went to Maintenance for its own sake.
+    /// The worker went to Maintenance because of a failure.
     Failed(MaintenanceReason),
-    /// Its agent fell silent.
+    /// The worker's agent went silent.
     Lost,
 }
 
-/// How a waiter ended.
+/// The way in which a waiter ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaiterEnd {
-    /// It was granted a worker.
+    /// The waiter was granted a worker.
     Granted {
-        /// The worker.
+        /// The granted worker.
         worker: WorkerId,
-        /// The epoch.
+        /// The epoch of the new lease.
         epoch: Token,
     },
-    /// It was cancelled.
+    /// The acquire was cancelled.
     Cancelled,
-    /// No replica confirmed that its client was connected.
+    /// No replica confirmed that the waiter's client was still connected.
     Dropped,
-    /// It had waited long enough.
+    /// The waiter reached its maximum wait time.
     Expired,
-    /// Its pool was deleted.
+    /// The waiter's pool was deleted.
     PoolDeleted,
-    /// Its job's key was blocked when its turn came.
+    /// The waiter's job key was blocked when its turn came.
     JobKeyFenced,
-    /// As `Granted`, in a shared pool.
+    /// The waiter was granted a worker in a shared pool.
     Served {
-        /// The worker.
+        /// The granted worker.
         worker: WorkerId,
-        /// The epoch.
+        /// The epoch of the new lease.
         epoch: Token,
-        /// Why it was its turn.
+        /// The reasons why it was this waiter's turn.
         grounds: Box<Grounds>,
     },
 }
 
 impl WaiterEnd {
-    /// The lease that it got; of several the first.
+    /// Returns the granted worker and epoch, if any. For a multi-worker acquire, this is the first lease.
     pub const fn granted(&self) -> Option<(&WorkerId, Token)> {
         match self {
             Self::Granted { worker, epoch } | Self::Served { worker, epoch, .. } => Some((worker, *epoch)),

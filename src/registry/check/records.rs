@@ -1,4 +1,4 @@
-//! What must hold of the records about workers and requests: returns, waiters, outcomes, digest marks.
+//! Checks the invariants of returns, waiters, job keys, recorded outcomes and digest marks.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::time::LogTime;
 use crate::worker::StateKind;
 
 impl State {
-    /// `no_lost_worker`, `resumed_return`: a return is open exactly while its worker is Cleaning.
+    /// Checks `no_lost_worker` and `resumed_return`: a return is open exactly while its worker is Cleaning.
     pub(super) fn check_returns(&self) -> Verdict {
         let cleaning = self.workers.iter().filter(|(_, worker)| worker.cleaning().is_some()).count();
         let open = self.cold.open_returns(&self.workers);
@@ -34,7 +34,7 @@ impl State {
         Ok(())
     }
 
-    /// Job keys are kept as long as they are blocked or something counts, and no more than there may be.
+    /// Checks that a job key is stored only while it is blocked or has strikes, and that no pool has too many keys.
     pub(super) fn check_job_keys(&self) -> Verdict {
         for (id, row) in self.job_keys.iter() {
             let say = |why: &str| format!("job key {} of pool {}: {why}", id.1, id.0);
@@ -54,7 +54,7 @@ impl State {
         Ok(())
     }
 
-    /// Failed checks belong to workers that are out of service, and the rows of a pool are removed with it.
+    /// Checks that failed checks belong to out-of-service workers, and that no failure record outlives its pool.
     pub(super) fn check_failure_records(&self) -> Verdict {
         for (id, check) in self.failed_checks.iter() {
             let kind = self.workers.get(id).map(|worker| worker.state.kind());
@@ -69,13 +69,13 @@ impl State {
         Ok(())
     }
 
-    /// `exactly_once`: a row lives as long as its answer may be asked for.
+    /// Checks `exactly_once`: an outcome is stored for as long as its request may be retried.
     pub(super) fn check_outcomes(&self) -> Verdict {
         for (id, row) in self.outcomes.in_any_order() {
             self.check_outcome(id, row).map_err(|why| format!("request {id}: {why}"))?;
         }
         self.outcomes.check(|id| self.client_of(id), self.log_time())?;
-        // A cancellation writes the row of the request that it names beside its own.
+        // Allow one extra row, because a cancellation writes a row for the cancelled request as well as its own.
         hold(self.outcomes.len() <= limits::OUTCOMES_MAX + 1, || "there are too many outcomes".into())?;
         for (id, client) in self.clients.iter() {
             self.check_client(id, client).map_err(|why| format!("client {id}: {why}"))?;
@@ -114,7 +114,7 @@ impl State {
         hold(client.lives_until >= last, || "it is forgotten before its requests are".into())
     }
 
-    /// `same_state`: writes are refused exactly while replicas disagree.
+    /// Checks `same_state`: writes are refused exactly while replicas disagree.
     pub(super) fn check_marks(&self) -> Verdict {
         hold(self.marks.len() <= limits::DIGEST_MARKS_MAX, || "there are too many digest marks".into())?;
         let disputed: Vec<_> = self.marks.iter().filter(|(_, mark)| mark.is_disputed()).map(|(at, _)| *at).collect();
@@ -127,7 +127,7 @@ impl State {
                 format!("mark {at}: a stranger's report")
             })?;
             let same = mark.reports.values().filter(|value| Some(**value) == mark.agreed).count();
-            // The majority may have been another one when it agreed.
+            // The set of voters may have changed since the digest was agreed.
             let majority = same * 2 > voters.len() || *feature_level >= limits::MEMBER_DIGESTS_LEVEL;
             hold(mark.agreed.is_none() || majority, || format!("mark {at} is agreed by a minority"))?;
         }

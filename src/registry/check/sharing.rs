@@ -1,6 +1,6 @@
-//! What must hold of a shared pool.
+//! Checks the invariants of shared pools.
 //!
-//! Whose turn it is is worked out here from the rows alone, waiter by waiter, and compared with what the index answers.
+//! The order of turns is recomputed from the rows alone, waiter by waiter, and compared with the result of the index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::state::State;
 use crate::waiter::{Waiter, rank};
 use crate::worker::Worker;
 
-/// The rows of one pool.
+/// The workers, waiters and sharing settings of one pool.
 struct Rows<'a> {
     state: &'a State,
     sharing: &'a Sharing,
     workers: Vec<&'a Worker>,
-    /// In the order of their places.
+    /// The pool's waiters in queue order.
     waiters: Vec<&'a Waiter>,
 }
 
@@ -62,7 +62,7 @@ impl State {
         let workers = self.workers().filter(|worker| worker.id.pool == *pool).collect();
         let rows = Rows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
         let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_open(waiter)).collect();
-        // A copy, since asking sorts. It has the orders as they were kept.
+        // Work on a copy, because a query sorts the index. The copy starts with the same cached order.
         let mut share = self.index.shares[pool].clone();
         let late_before = self.log_time() - row.spec.lease.max;
         let mut is_anybody_late = false;
@@ -78,7 +78,8 @@ impl State {
                 *free.entry(turn.place.1).or_default() += 1;
             }
         }
-        // Time alone can put a late waiter before one for which workers are kept. It is served with the pool's next change.
+        // The passage of time alone can move an overdue waiter ahead of one that has reserved workers. It is served at
+        // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
         let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
         hold(excused || unserved.is_none(), || format!("waiter {unserved:?} could have its workers"))
@@ -99,7 +100,7 @@ impl Rows<'_> {
         self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
     }
 
-    /// Whether a waiter has a turn.
+    /// Returns `true` if a waiter is eligible: the pool can satisfy it and no limit holds it back.
     fn is_open(&self, waiter: &Waiter) -> bool {
         let at = |waiter: &Waiter| (self.sharing.makes_way(&waiter.job_labels), waiter.rank, waiter.id);
         let has_room = |counter| {

@@ -1,4 +1,4 @@
-//! What must hold of one worker.
+//! Checks the invariants of a single worker.
 
 use super::{Verdict, hold};
 use crate::failure_policy::bounds::STRIKES_MAX;
@@ -49,8 +49,8 @@ impl State {
         check_operations(worker, kind)
     }
 
-    /// `no_lost_worker`: the next step has a deadline, and a timer for it, by the rules of the state and not
-    /// by those that the indexes are made with.
+    /// Checks `no_lost_worker`: the worker's next step has a deadline and a timer. The deadline is derived
+    /// independently of the code that builds the indexes.
     fn check_deadline(&self, worker: &Worker) -> Verdict {
         let id = &worker.id;
         let deadline = match &worker.state {
@@ -77,7 +77,7 @@ impl State {
             }
             WorkerState::Lost { give_up_at } => Some(*give_up_at),
             WorkerState::Retired { reason, remove_at, acknowledged } => {
-                // Only an agent that is present is waited for.
+                // Removal waits for an acknowledgment only while the agent is connected.
                 let awaited = worker.session.is_some() && !acknowledged && *reason != RetiredReason::Lost;
                 (!awaited).then_some(*remove_at)
             }
@@ -104,19 +104,19 @@ impl State {
     fn check_lease(&self, worker: &Worker, lease: &Lease) -> Verdict {
         hold(lease.epoch == worker.token, || "its epoch is not its newest token".into())?;
         let bounded = lease.deadline <= lease.ends_by && lease.ends_by < LogTime::MAX;
-        // A drain that comes before what was granted was to end the lease at once.
+        // A drain may end before the granted deadline only if it was meant to end the lease immediately.
         let early = |drain: &Drain| drain.deadline < lease.deadline && drain.deadline != drain.audit.at;
         let drained = !worker.drain.as_deref().is_some_and(early);
         hold(bounded && drained, || format!("its lease breaks its bounds: {lease}"))?;
         hold(lease.claimed || lease.renewed_at.is_none(), || "its lease was renewed and not claimed".into())?;
-        // `one_door`: what was lent had passed.
+        // `one_door`: a leased worker must have passed a cleaning before the lease began.
         let passed =
             worker.closed.as_ref().is_some_and(|run| run.verdict == RunVerdict::Clean && run.run < lease.epoch);
         hold(passed, || "it was lent without a clean receipt".into())
     }
 }
 
-/// `one_door`: an accepted clean receipt for the newest run, and nothing since.
+/// Checks `one_door`: the worker's newest run has an accepted clean receipt, and nothing has happened since.
 fn check_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> Verdict {
     let passed = worker.closed.as_ref().is_some_and(|closed| {
         closed.run == worker.token && closed.verdict == RunVerdict::Clean && closed.to == StateKind::Ready
@@ -131,7 +131,8 @@ fn check_maintenance(worker: &Worker, maintenance: &Maintenance) -> Verdict {
     hold(holds, || "is given up though it is served, or not though it is not".into())
 }
 
-/// What was declared broken is nowhere near use until an operator resumes it, and says so where it rests.
+/// Checks that a worker declared broken stays out of service until an operator resumes it, and that its state gives
+/// that reason.
 fn check_broken(worker: &Worker, kind: StateKind) -> Verdict {
     let (broken, said, retried) = match &worker.state {
         WorkerState::Maintenance(maintenance) => {
@@ -147,7 +148,7 @@ fn check_broken(worker: &Worker, kind: StateKind) -> Verdict {
     hold(!broken || retried.is_none(), || "is tried again though it was declared broken".into())
 }
 
-/// What was declared not to be reused, or is quarantined, is not offered until an operator resumes it.
+/// Checks that a worker that is quarantined, suspected or declared not reusable is not offered.
 fn check_kept_from_use(worker: &Worker, kind: StateKind) -> Verdict {
     let offered = matches!(kind, StateKind::Ready | StateKind::Available | StateKind::Busy);
     hold(!(offered && worker.do_not_reuse), || format!("{kind}, though it must not be used again"))?;
@@ -157,7 +158,8 @@ fn check_kept_from_use(worker: &Worker, kind: StateKind) -> Verdict {
     hold(worker.rare.as_deref() != Some(&RareFields::default()), || "a box with nothing in it".into())
 }
 
-/// Only what was retried is on probation, and its leases say so; what is counted is bounded.
+/// Checks that only a retried worker is on probation, that its lease records this, and that its strike counts are
+/// bounded.
 fn check_failures(worker: &Worker) -> Verdict {
     let failures = worker.failures();
     let left = failures.probation;
@@ -168,7 +170,7 @@ fn check_failures(worker: &Worker) -> Verdict {
     hold(counts.iter().all(|count| *count <= STRIKES_MAX as usize), || format!("{counts:?} strikes are kept"))
 }
 
-/// What operators want fits the state.
+/// Checks that drains, pending moves and releases are consistent with the worker's state.
 fn check_operations(worker: &Worker, kind: StateKind) -> Verdict {
     let drained =
         worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));

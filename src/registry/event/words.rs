@@ -1,4 +1,4 @@
-//! Events in words: their names, for logs and filters, and a line of text for each, for golden scripts.
+//! Formats events: their names for logs and filters, and the one-line text that the golden scripts use.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::id::WorkerId;
 use crate::worker::{RunStage, StateKind, Step};
 
 impl Fact {
-    /// The fact's name in the past tense, for logs and filters.
+    /// Returns the fact's name, for logs and filters.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Worker(moved) => moved.name(),
@@ -16,7 +16,7 @@ impl Fact {
         }
     }
 
-    /// The worker that the fact is about, if it is about one.
+    /// Returns the worker that the fact is about, if any.
     pub fn worker(&self) -> Option<&WorkerId> {
         match self {
             Self::Worker(moved) => Some(&moved.worker),
@@ -28,7 +28,7 @@ impl Fact {
 }
 
 impl WorkerMoved {
-    /// The transition's name in the past tense.
+    /// Returns the event name of the transition, such as `WorkerLeased`.
     pub fn name(&self) -> &'static str {
         match (self.step, self.to) {
             (Some(step), Some(_) | None) => match step {
@@ -58,7 +58,7 @@ impl WorkerMoved {
 }
 
 impl Note {
-    /// The note's name in the past tense.
+    /// Returns the event name of the note, such as `WorkerCordoned`.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::RunProgressed { stage: RunStage::Assigned, .. } => "RunAssigned",
@@ -143,7 +143,7 @@ impl fmt::Display for Fact {
     }
 }
 
-/// Writes ` key=value` where there is a value.
+/// Writes ` key=value` if `value` is present.
 fn show<T: fmt::Display>(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&T>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }

@@ -1,11 +1,13 @@
-//! Circuit breakers: a probe or a step that sends much of a pool to Maintenance says more of itself than of the workers.
+//! Circuit breakers for probes and cleaning steps. A check that sends much of a pool to Maintenance is more likely to
+//! be faulty than the workers are.
 //!
-//! A suspended probe is asked as before and stands in the receipts, which are judged without it until an operator resumes
-//! it or changes what it does; workers that are in Maintenance for it alone are tried again at once. A step is never left out,
-//! however few workers that leaves: what it sees may be what a job has left behind.
+//! A suspended probe still runs and appears in receipts, but its result is ignored until an operator resumes or changes
+//! it. Workers that are in Maintenance only because of it are retried immediately. A step is never ignored, however few
+//! workers remain, because it may be detecting real leftovers.
 //!
-//! Invariants
-//! * Who is counted stands in the workers' rows; the index has only how many, by [`BREAKER_SLOT`].
+//! # Invariants
+//!
+//! * Strikes are stored in the workers' rows. The index holds only their counts per [`BREAKER_SLOT`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use super::bounds::BREAKER_SLOT;
 use crate::plan::CleaningPlan;
 use crate::time::LogTime;
 
-/// What decided against a worker: a probe or a step of its pool's plan.
+/// The probe or cleaning step that a worker failed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Culprit {
     /// A probe that did not pass.
@@ -25,20 +27,20 @@ pub enum Culprit {
     Step(Arc<str>),
 }
 
-/// A pool's breaker for a probe or a step.
+/// The state of a pool's circuit breaker for one probe or step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Breaker {
-    /// Since when it is open: a probe is suspended, a step was reported.
+    /// The time at which the breaker opened, if it is open. Opening suspends a probe or reports a step.
     pub open_since: Option<LogTime>,
-    /// Workers that went to Maintenance for it before are not counted: the begin of a slot.
+    /// The start of the first time slot whose failures are counted.
     pub counts_from: LogTime,
 }
 
-/// All breakers of a pool.
+/// The circuit breakers of a pool, by probe or step.
 pub type Breakers = BTreeMap<Culprit, Breaker>;
 
 impl Culprit {
-    /// Whether two plans have it alike, or neither has it.
+    /// Returns `true` if this probe or step is identical in both plans, or missing from both.
     pub(crate) fn is_same_in(&self, one: &CleaningPlan, other: &CleaningPlan) -> bool {
         match self {
             Self::Probe(name) => {
@@ -53,19 +55,19 @@ impl Culprit {
     }
 }
 
-/// Whether a probe is suspended.
+/// Returns `true` if the probe's circuit breaker is open.
 pub(crate) fn is_suspended(breakers: &Breakers, probe: &Arc<str>) -> bool {
-    // Asked for each probe of each receipt: most pools have no breaker.
+    // This runs for every probe of every receipt, so skip the lookup in the common case of no breakers.
     let breaker = || breakers.get(&Culprit::Probe(probe.clone()));
     !breakers.is_empty() && breaker().is_some_and(|breaker| breaker.open_since.is_some())
 }
 
-/// The slot of a time.
+/// Returns the number of the time slot that contains `at`.
 pub(crate) const fn slot(at: LogTime) -> u64 {
     at.0 / BREAKER_SLOT.0
 }
 
-/// When the next slot begins: from there something is counted anew.
+/// Returns the start of the next time slot, from which a reset breaker counts again.
 pub(crate) const fn next_slot(now: LogTime) -> LogTime {
     LogTime((slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
 }

@@ -1,7 +1,7 @@
-//! Job keys: jobs that belong together and leave workers dirty.
+//! Tracks job keys, which group related jobs, and blocks those whose jobs leave workers dirty.
 //!
-//! Three workers left dirty by one key are hardly an accident, and no proof: so the key is blocked until an operator says
-//! otherwise, and its workers are cleaned like any others.
+//! Several dirty workers from one key are strong evidence but not proof. The key is therefore blocked until an operator
+//! unblocks it, and its workers are cleaned like any others.
 
 use std::sync::Arc;
 
@@ -21,19 +21,19 @@ pub fn split_job_key(name: &str) -> (Option<&str>, &str) {
     name.rsplit_once('/').map_or((None, name), |(team, key)| (Some(team), key))
 }
 
-/// One job key's row: it exists while something counts against the key.
+/// The stored record of a job key, which exists while the key has strikes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobKey {
-    /// Workers that it left dirty.
+    /// The workers that the key's jobs left dirty.
     pub workers: Strikes,
-    /// Since when jobs with it get no worker. Only an operator lifts that.
+    /// The time at which the key was blocked, if it is. Only an operator can unblock it.
     pub blocked: Option<LogTime>,
-    /// The row is forgotten after this; never while it is blocked.
+    /// The time after which the row is deleted. A blocked key never expires.
     pub lives_until: LogTime,
 }
 
 impl JobKey {
-    /// Counts a worker that a job with the key left dirty; whether that blocks the key.
+    /// Adds a strike for a worker that the key's job left dirty. Returns `true` if this blocks the key.
     pub(crate) fn count(&mut self, worker: &Arc<str>, rules: &FaultRules, now: LogTime) -> bool {
         self.workers.count(worker.clone(), now, rules.window);
         let blocks = self.blocked.is_none() && self.workers.reach(rules.job_key_workers);
@@ -45,10 +45,11 @@ impl JobKey {
     }
 }
 
-/// Whether a return that ended for this reason says that its job left the worker dirty.
+/// Returns `true` if a return that failed for `reason` shows that its job left the worker dirty.
 ///
-/// What the job can hardly have done does not count: hooks, resets and probes are the pool's and measures the host's, and
-/// where one of them fails for every job, every key would be blocked. So it is with a step that found nothing and failed.
+/// Failures that the job is unlikely to have caused do not count: hooks, resets and probes belong to the pool, and
+/// measurements to the host. If one of those failed for every job, every key would be blocked. A step that failed
+/// without finding leftovers does not count either.
 pub(crate) fn is_residue(reason: &MaintenanceReason, plan: &CleaningPlan, receipt: Option<&ReceiptView<'_>>) -> bool {
     match reason {
         MaintenanceReason::CleaningFailed { step } => {

@@ -1,11 +1,12 @@
-//! The recovery margin: a worker that missed a threshold must pass it by the pool's margin before it is healthy again.
+//! The recovery margin: a worker that missed a threshold must clear it by the pool's margin before it counts as healthy
+//! again.
 //!
-//! Without that a worker at the edge would go to Maintenance and back with every retry: the least free page decides, and each
-//! way costs the pool a worker for minutes.
+//! Without this hysteresis, a worker near a threshold would move in and out of Maintenance with every retry, and each
+//! round trip would cost the pool a worker for minutes.
 //!
 //! ```text
 //!   threshold     margin
-//!   ────┤missed│ still missed, if it was │ met ──>        (at least; mirrored for at most)
+//!   ────┤missed│ still missed, if it was │ met ──>        (for a minimum; mirrored for a maximum)
 //! ```
 
 use std::fmt;
@@ -14,22 +15,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::{Measure, Thresholds};
 
-/// The thresholds that a worker missed when it was last judged, as a set of bits, so that it costs a free worker four bytes.
+/// The thresholds that a worker missed at its last health check, stored as a four-byte bit set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MissedThresholds(u32);
 
 impl MissedThresholds {
-    /// Whether there is none.
+    /// Returns `true` if no threshold was missed.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Whether this one is among them.
+    /// Returns `true` if the threshold for `measure` was missed.
     pub const fn has(self, measure: Measure) -> bool {
         self.0 & measure.bit() != 0
     }
 
-    /// Those that are among them, in the order in which they are judged.
+    /// Returns the measurements whose thresholds were missed, in evaluation order.
     pub fn measures(self) -> impl Iterator<Item = Measure> {
         Measure::ALL.into_iter().filter(move |measure| self.has(*measure))
     }
@@ -51,7 +52,7 @@ impl fmt::Display for MissedThresholds {
 }
 
 impl Thresholds {
-    /// The bound of this measure for a worker that `missed` these, if it has one.
+    /// Returns the threshold for `measure`, if it has one, tightened by the recovery margin if it is in `missed`.
     pub(crate) fn bound(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
         let bound = self.of(measure)?;
         let again = missed.has(measure);

@@ -47,26 +47,26 @@ pub use rules::{BreakerRules, FailureOptions, FaultRules, MaintenanceRules, boun
 pub(crate) use worker::backoff;
 pub use worker::{FailureRecord, NoRetryReason};
 
-/// Something that failed, or was left dirty, and when it last did.
+/// One counted failure, such as a failed job or a worker left dirty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Strike<T = Arc<str>> {
-    /// What: each counts once.
+    /// The thing that failed. Each cause is counted only once.
     pub cause: T,
-    /// When, the last time.
+    /// The time of the most recent failure with this cause.
     pub at: LogTime,
 }
 
-/// Strikes within a window, the newest last; at most [`bounds::STRIKES_MAX`].
+/// The strikes within a time window, oldest first. At most [`bounds::STRIKES_MAX`] are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Strikes<T = Arc<str>>(Vec<Strike<T>>);
 
 impl<T> Strikes<T> {
-    /// None.
+    /// Creates an empty list of strikes.
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Forgets what is older than the window.
+    /// Removes the strikes that are older than `window`.
     pub(crate) fn expire(&mut self, now: LogTime, window: Millis) {
         self.0.retain(|strike| now.since(strike.at) <= window);
     }
@@ -76,14 +76,15 @@ impl<T> Strikes<T> {
         self.0.retain(|strike| strike.at != at);
     }
 
-    /// Whether there are as many as the limit; 0: there is no limit.
+    /// Returns `true` if there are at least `limit` strikes. A limit of 0 is never reached.
     pub(crate) fn reach(&self, limit: u32) -> bool {
         limit > 0 && self.0.len() >= limit as usize
     }
 }
 
 impl<T: Clone + PartialEq> Strikes<T> {
-    /// Counts `cause` as the newest, and drops what is older than the window or too much.
+    /// Adds or refreshes the strike for `cause`, and drops strikes that are older than `window` or exceed the maximum
+    /// count.
     pub(crate) fn count(&mut self, cause: T, now: LogTime, window: Millis) {
         self.expire(now, window);
         self.0.retain(|strike| strike.cause != cause);
@@ -92,7 +93,7 @@ impl<T: Clone + PartialEq> Strikes<T> {
         self.0.drain(..surplus);
     }
 
-    /// What was counted, oldest first.
+    /// Returns the causes of the strikes, oldest first.
     pub fn causes(&self) -> Vec<T> {
         self.0.iter().map(|strike| strike.cause.clone()).collect()
     }

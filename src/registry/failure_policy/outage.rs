@@ -22,7 +22,7 @@ use crate::worker::{MaintenanceReason, ReasonClass, Worker, WorkerState};
 pub(crate) struct FailedCheck {
     /// The reason, as [`outage_cause`] groups it.
     pub(crate) cause: MaintenanceReason,
-    /// When the worker last failed.
+    /// The time at which the worker last failed.
     pub(crate) at: LogTime,
     /// Whether the failure was excused when it happened. If so, the next retry is free even if the outage has ended by then.
     pub(crate) excused: bool,
@@ -31,7 +31,7 @@ pub(crate) struct FailedCheck {
 /// The results of a pool's checks. The row exists only while workers are failing, so healthy pools never write it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct PoolChecks {
-    /// When a worker last passed.
+    /// The time at which a worker of the pool last passed its checks.
     pub(crate) last_pass: Option<LogTime>,
     /// The outage that was announced by an event and has not ended.
     pub(crate) outage: Option<PoolOutage>,
@@ -42,7 +42,7 @@ pub(crate) struct PoolChecks {
 pub struct PoolOutage {
     /// The reason for which the workers are in Maintenance.
     pub cause: MaintenanceReason,
-    /// When the majority was reached.
+    /// The time at which the failing workers became a majority.
     pub since: LogTime,
 }
 
