@@ -40,7 +40,7 @@ impl State {
         }
         for (id, visits) in self.visits.iter() {
             let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
-            hold(fits, || format!("{id} has too many visits, or is no worker"))?;
+            hold(fits, || format!("{id} has too many visits or is not a worker"))?;
         }
         self.check_tokens()?;
         self.check_agents()?;
@@ -58,11 +58,11 @@ impl State {
 
     fn check_group(&self) -> Verdict {
         let group = self.group();
-        hold(group.held_until <= group.log_time + limits::GRACE, || "a grace is longer than it may be".into())?;
-        hold(group.cluster.is_some() == (group.feature_level > 0), || "bootstrapped by half".into())?;
+        hold(group.held_until <= group.log_time + limits::GRACE, || "the grace period exceeds its maximum".into())?;
+        hold(group.cluster.is_some() == (group.feature_level > 0), || "only one of the cluster ID and the feature level is set".into())?;
         hold(group.feature_level <= limits::FEATURE_LEVEL, || "an unknown feature level".into())?;
         let begin = self.lineage.get(&()).map_or(0, |lineage| lineage.first_token.0);
-        hold(begin <= group.next_token, || "the cluster begins with a token that is still to come".into())
+        hold(begin <= group.next_token, || "the cluster's first token is ahead of the token counter".into())
     }
 
     /// Checks `single_holder`: each token identifies only one run, lease, session or waiter.
@@ -79,7 +79,7 @@ impl State {
         }
         let newest = seen.last().copied();
         let next = self.group().next_token;
-        hold(newest.is_none_or(|newest| newest < next), || format!("{newest:?} was never drawn"))
+        hold(newest.is_none_or(|newest| newest < next), || format!("token {newest:?} is ahead of the token counter"))
     }
 
     fn check_agents(&self) -> Verdict {
@@ -87,7 +87,7 @@ impl State {
             let live = agent.session.is_none_or(|session| self.agent_of(session) == Some(id));
             hold(live, || format!("agent {id} has a session that is not live"))?;
             let needed = agent.session.is_some() || self.index.agent_workers.contains_key(id);
-            hold(needed, || format!("agent {id} is remembered for nothing"))?;
+            hold(needed, || format!("agent {id} has neither a session nor a worker"))?;
         }
         let sessions = self.agents.iter().filter(|(_, agent)| agent.session.is_some()).count();
         hold(sessions == self.index.sessions.len(), || "a session has no agent".into())
@@ -98,17 +98,17 @@ impl State {
         let most = limits::ACCOUNTS_MAX + limits::ACCOUNTS_RESERVED;
         hold(self.accounts.len() <= most, || "there are too many accounts".into())?;
         for (id, _) in self.teams.iter() {
-            hold(self.accounts.get(id).is_some(), || format!("{id} has a team, and is no account"))?;
+            hold(self.accounts.get(id).is_some(), || format!("{id} has a team but no account"))?;
         }
         for (id, account) in self.accounts.iter() {
             let agent = id.agent();
             hold(agent.is_some() == (account.role == Role::Agent), || {
-                format!("account {id} has a name of another kind")
+                format!("account {id} has a name that does not match its role")
             })?;
             let Some(agent) = agent else { continue };
             let row = self.agents.get(&agent);
-            hold(row.is_some() == account.expires_at.is_none(), || format!("account {id} ends too early or too late"))?;
-            hold(row.is_none_or(|row| row.key == account.secret), || format!("account {id} has another key"))?;
+            hold(row.is_some() == account.expires_at.is_none(), || format!("account {id} must expire exactly when its agent has no row"))?;
+            hold(row.is_none_or(|row| row.key == account.secret), || format!("account {id} does not match its agent's key"))?;
         }
         Ok(())
     }
@@ -116,11 +116,11 @@ impl State {
     fn check_pools(&self) -> Verdict {
         for (id, pool) in self.pools.iter() {
             let index = &self.index.pools[id];
-            hold(pool.spec.violations().is_empty(), || format!("pool {id} breaks its bounds"))?;
-            hold(index.class_of.len() == index.classes.len(), || format!("pool {id} has two classes of one kind"))?;
+            hold(pool.spec.violations().is_empty(), || format!("pool {id} has invalid settings"))?;
+            hold(index.class_of.len() == index.classes.len(), || format!("pool {id} has two classes with the same labels"))?;
             let empties = index.counts[StateKind::Retired as usize] == index.counts.iter().sum::<u64>();
             hold(pool.closed.is_none() || (empties && !pool.grants_pending), || {
-                format!("pool {id} is deleted, and used")
+                format!("pool {id} is deleted but still in use")
             })?;
             let bounded = index.classes.len() <= limits::CLASSES_PER_POOL_MAX
                 && index.wait_queues.len() <= limits::WAITING_SELECTORS_PER_POOL_MAX
@@ -130,16 +130,16 @@ impl State {
                 hold(class.members > 0, || format!("pool {id}: class {number} has no worker"))?;
             }
             for (key, queue) in &index.wait_queues {
-                let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a queue of nobody"))?;
+                let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a wait queue is empty"))?;
                 let waits = self.index.shares.contains_key(id) || self.free_for(id, key, *first).is_none();
-                hold(waits || pool.grants_pending, || format!("pool {id}: waiter {} could have its worker", first.1))?;
+                hold(waits || pool.grants_pending, || format!("pool {id}: waiter {} is waiting although a worker is free for it", first.1))?;
             }
             self.check_statistics(id).map_err(|why| format!("pool {id}: {why}"))?;
         }
         for ((pool, generation), _) in self.frozen.iter() {
             let used = self.index.pools.get(pool).is_some_and(|index| index.frozen.contains_key(generation));
             let old = self.pools.get(pool).is_some_and(|pool| pool.generation > *generation);
-            hold(used && old, || format!("pool {pool}: settings {generation} are kept for no run"))?;
+            hold(used && old, || format!("pool {pool}: settings {generation} are stored but used by no run"))?;
         }
         Ok(())
     }
@@ -148,11 +148,11 @@ impl State {
     /// different workers.
     fn check_answers(&self) -> Verdict {
         for (pool, answers) in &self.answers {
-            let index = self.index.pools.get(pool).ok_or_else(|| format!("answers of no pool {pool}"))?;
+            let index = self.index.pools.get(pool).ok_or_else(|| format!("selector matches are cached for unknown pool {pool}"))?;
             for (selector, classes) in answers {
                 let fit = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
                 let right = fit.map(|(number, _)| number).eq(classes.iter());
-                hold(right, || format!("pool {pool}: {selector} fits other classes than {classes:?}"))?;
+                hold(right, || format!("pool {pool}: {selector} does not match the cached classes {classes:?}"))?;
             }
         }
         Ok(())

@@ -136,11 +136,11 @@ impl<K: Ord> Ends<K> {
                 None => !ordered && *end == LogTime::MAX,
             };
             if !right {
-                return Err(format!("slot {slot} ends at {end}, and has another place"));
+                return Err(format!("slot {slot} has the deadline {end} but is indexed incorrectly"));
             }
         }
         let ordered = self.ordered.iter().filter(|ordered| **ordered).count();
-        if ordered == self.order.len() { Ok(()) } else { Err("there are ends of nothing".into()) }
+        if ordered == self.order.len() { Ok(()) } else { Err("the index contains deadlines that belong to no slot".into()) }
     }
 }
 

@@ -27,7 +27,7 @@ impl State {
         }
         for (id, waiter) in self.waiters.iter() {
             let bounded = waiter.expires_at <= waiter.queued_at + limits::WAIT_MAX;
-            hold(*id == waiter.id && bounded, || format!("waiter {id} breaks its bounds"))?;
+            hold(*id == waiter.id && bounded, || format!("waiter {id} has the wrong ID or waits too long"))?;
             let Some(row) = waiter.request.as_ref().and_then(|request| self.outcome(request)) else { continue };
             hold(row.record == Record::Waiting { waiter: *id }, || format!("waiter {id}: its request does not wait"))?;
         }
@@ -39,14 +39,14 @@ impl State {
         for (id, row) in self.job_keys.iter() {
             let say = |why: &str| format!("job key {} of pool {}: {why}", id.1, id.0);
             let counted = 1..=STRIKES_MAX as usize;
-            hold(counted.contains(&row.workers.len()), || say("it is kept for nothing, or for too much"))?;
+            hold(counted.contains(&row.workers.len()), || say("it has no strikes or too many"))?;
             let names: BTreeSet<_> = row.workers.iter().map(|strike| &strike.cause).collect();
             hold(names.len() == row.workers.len(), || say("a worker counts twice"))?;
             let ordered = row.workers.is_sorted_by_key(|strike| strike.at);
             let newest = row.workers.last().map_or(LogTime(0), |strike| strike.at);
             hold(ordered && newest <= self.log_time(), || say("its times are out of order"))?;
-            hold(row.blocked.is_some() == (row.lives_until == LogTime::MAX), || say("it lives too long or too short"))?;
-            hold(row.lives_until > newest, || say("it is forgotten too early"))?;
+            hold(row.blocked.is_some() == (row.lives_until == LogTime::MAX), || say("its expiry does not match whether it is blocked"))?;
+            hold(row.lives_until > newest, || say("it expires before its newest strike"))?;
         }
         for (id, index) in &self.index.pools {
             hold(index.job_keys <= limits::JOB_KEYS_PER_POOL_MAX, || format!("pool {id} has too many job keys"))?;
@@ -97,13 +97,13 @@ impl State {
             }
             _ => false,
         };
-        hold(lasting == (row.lives_until == LogTime::MAX), || "its row lives too long or too short".into())
+        hold(lasting == (row.lives_until == LogTime::MAX), || "its expiry does not match its record".into())
     }
 
     fn check_client(&self, id: &ClientId, client: &crate::request::ClientRow) -> Verdict {
         let (mut rows, mut last) = (0, LogTime(0));
         for seq in self.outcomes_of(id) {
-            hold(seq >= client.answered_below, || format!("the answer to {seq} is kept though it was heard"))?;
+            hold(seq >= client.answered_below, || format!("the answer to {seq} is stored although the client acknowledged it"))?;
             let request = RequestId::Numbered { client: id.clone(), seq };
             let until = self.outcome(&request).map_or(LogTime::MAX, |row| row.lives_until);
             last = if until < LogTime::MAX { last.max(until) } else { last };
@@ -111,7 +111,7 @@ impl State {
         }
         hold(rows == client.rows, || format!("it counts {} rows and has {rows}", client.rows))?;
         hold(rows <= limits::OUTCOMES_PER_CLIENT_MAX as u64 + 1, || "it has too many rows".into())?;
-        hold(client.lives_until >= last, || "it is forgotten before its requests are".into())
+        hold(client.lives_until >= last, || "it expires before its requests do".into())
     }
 
     /// Checks `same_state`: writes are refused exactly while replicas disagree.
@@ -124,7 +124,7 @@ impl State {
         let Group { voters, feature_level, .. } = self.group();
         for (at, mark) in self.marks.iter() {
             hold(mark.reports.keys().all(|replica| voters.contains(replica)), || {
-                format!("mark {at}: a stranger's report")
+                format!("mark {at}: a replica that is not a voter has reported")
             })?;
             let same = mark.reports.values().filter(|value| Some(**value) == mark.agreed).count();
             // The set of voters may have changed since the digest was agreed.

@@ -29,19 +29,19 @@ impl State {
         hold(self.unsettled.is_empty(), || "a pool is left unserved".into())?;
         let firsts: Vec<_> = self.index.shares.values().flat_map(|share| share.first_waiters()).collect();
         for (id, _) in self.since.iter() {
-            hold(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a since, and is not first"))?;
+            hold(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a line start time but is not first in its line"))?;
         }
         for (id, waiter) in self.asked.iter() {
             let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
             let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
-            let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is on its way to nobody"))?;
-            hold(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is asked for, and does not come"))?;
+            let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
+            hold(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is marked as preempted but is not being freed"))?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
             let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
             hold(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
         for ((pool, _), _) in self.usage.iter() {
-            hold(self.pools.get(pool).is_some(), || format!("usage of no pool {pool}"))?;
+            hold(self.pools.get(pool).is_some(), || format!("usage is stored for unknown pool {pool}"))?;
         }
         for (pool, _) in self.pools.iter() {
             hold(self.usage(pool).count() <= limits::TEAMS_PER_POOL_MAX, || format!("{pool} has too many teams"))?;
@@ -82,7 +82,7 @@ impl State {
         // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
         let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
-        hold(excused || unserved.is_none(), || format!("waiter {unserved:?} could have its workers"))
+        hold(excused || unserved.is_none(), || format!("waiter {unserved:?} is waiting although workers are free for it"))
     }
 }
 

@@ -35,13 +35,13 @@ impl State {
             WorkerState::Busy(lease) => self.check_lease(worker, lease)?,
             WorkerState::Maintenance(maintenance) => check_maintenance(worker, maintenance)?,
             WorkerState::Lost { give_up_at } => {
-                hold(worker.session.is_none(), || "Lost though it is served".into())?;
-                hold(*give_up_at < LogTime::MAX, || "Lost for ever".into())?;
+                hold(worker.session.is_none(), || "Lost although it has a session".into())?;
+                hold(*give_up_at < LogTime::MAX, || "Lost without a deadline".into())?;
             }
             WorkerState::Retired { .. } => {}
         }
         let kept = self.cold.has_evidence(id);
-        hold(!kept || kind == StateKind::Maintenance, || "evidence of a Maintenance that is over".into())?;
+        hold(!kept || kind == StateKind::Maintenance, || "evidence is stored although it is not in Maintenance".into())?;
         self.check_deadline(worker)?;
         check_broken(worker, kind)?;
         check_kept_from_use(worker, kind)?;
@@ -69,9 +69,9 @@ impl State {
             WorkerState::Maintenance(maintenance) => {
                 let operators = worker.broken || worker.failures().quarantined || maintenance.audit.is_some();
                 let asked = operators || maintenance.given_up.is_some() || maintenance.retry_at.is_some();
-                hold(asked, || format!("{} waits for an operator, unasked", maintenance.reason))?;
+                hold(asked, || format!("{} has no retry and no reason to wait for an operator", maintenance.reason))?;
                 hold(maintenance.given_up.is_none() || maintenance.retry_at.is_none(), || {
-                    "given up, and tried again".into()
+                    "it has a retry time although retries were given up".into()
                 })?;
                 maintenance.retry_at
             }
@@ -128,7 +128,7 @@ fn check_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> Verdict {
 
 fn check_maintenance(worker: &Worker, maintenance: &Maintenance) -> Verdict {
     let holds = maintenance.lost_at.is_some() == worker.session.is_none();
-    hold(holds, || "is given up though it is served, or not though it is not".into())
+    hold(holds, || "it must have a give-up deadline exactly when it has no session".into())
 }
 
 /// Checks that a worker declared broken stays out of service until an operator resumes it, and that its state gives
@@ -154,8 +154,8 @@ fn check_kept_from_use(worker: &Worker, kind: StateKind) -> Verdict {
     hold(!(offered && worker.do_not_reuse), || format!("{kind}, though it must not be used again"))?;
     hold(!(offered && worker.failures().quarantined), || format!("{kind}, though it is quarantined"))?;
     let clean = matches!(kind, StateKind::Ready | StateKind::Available);
-    hold(!(clean && worker.suspected()), || format!("{kind}, though what its job may have left was not seen to"))?;
-    hold(worker.rare.as_deref() != Some(&RareFields::default()), || "a box with nothing in it".into())
+    hold(!(clean && worker.suspected()), || format!("{kind}, although it is suspected of shared residue"))?;
+    hold(worker.rare.as_deref() != Some(&RareFields::default()), || "its rare fields are allocated but empty".into())
 }
 
 /// Checks that only a retried worker is on probation, that its lease records this, and that its strike counts are
@@ -163,7 +163,7 @@ fn check_kept_from_use(worker: &Worker, kind: StateKind) -> Verdict {
 fn check_failures(worker: &Worker) -> Verdict {
     let failures = worker.failures();
     let left = failures.probation;
-    hold(left == 0 || worker.retries > 0, || format!("{left} leases of probation, for nothing"))?;
+    hold(left == 0 || worker.retries > 0, || format!("{left} probation leases remain although it was never retried"))?;
     let marked = worker.lease().is_none_or(|lease| lease.probation == (left > 0));
     hold(marked, || "its lease does not say whether it is on probation".into())?;
     let counts = [failures.failed_jobs.len(), failures.outages.len(), failures.culprits.len()];
@@ -182,7 +182,7 @@ fn check_operations(worker: &Worker, kind: StateKind) -> Verdict {
             MoveOrigin::Operator => true,
             MoveOrigin::Drain => worker.cordon.is_some(),
         };
-        hold(whole, || format!("what comes next belongs to no {:?}", next.by))?;
+        hold(whole, || format!("its pending move comes from a {:?} that no longer exists", next.by))?;
     }
     let gone = match &worker.state {
         WorkerState::Lost { .. } => true,
