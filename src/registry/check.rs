@@ -17,7 +17,7 @@ use crate::state::State;
 use crate::worker::StateKind;
 
 /// The result of a check, with a description of the violated invariant on failure.
-type Verdict = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 /// Returns an error with the message from `why` unless `condition` is true.
 fn hold(condition: bool, why: impl FnOnce() -> String) -> Verdict {

@@ -1,6 +1,6 @@
 //! Checks the invariants of a single worker.
 
-use super::{Verdict, hold};
+use super::{CheckResult, hold};
 use crate::failure_policy::bounds::STRIKES_MAX;
 use crate::id::WorkerId;
 use crate::lease::Lease;
@@ -9,7 +9,7 @@ use crate::state::State;
 use crate::time::LogTime;
 use crate::worker::{
     Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly, Then,
-    Verdict as RunVerdict, Worker, WorkerState,
+    Verdict__ as RunVerdict, Worker, WorkerState,
 };
 
 impl State {
