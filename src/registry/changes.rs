@@ -33,11 +33,11 @@ struct Change {
 type Row<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// For each table tag, one of the table's keys and the length of the prefix that all its keys share.
-type CommonParts<'a> = [Option<(&'a [u8], usize)>; 256];
+type CommonPrefixes<'a> = [Option<(&'a [u8], usize)>; 256];
 
 /// Packs a key's table tag and the first bytes after the table's common prefix into an integer, which decides most
 /// comparisons during sorting.
-fn place(key: &[u8], common: &CommonParts<'_>) -> u128 {
+fn sort_prefix(key: &[u8], common: &CommonPrefixes<'_>) -> u128 {
     let mut first = [0; 16];
     if let Some(tag) = key.first() {
         first[0] = *tag;
@@ -52,8 +52,8 @@ fn place(key: &[u8], common: &CommonParts<'_>) -> u128 {
 }
 
 /// Returns the length of the common prefix of two keys, up to `limit` bytes.
-fn same(one: &[u8], other: &[u8], most: usize) -> usize {
-    one.iter().zip(other).take(most).take_while(|(one, other)| one == other).count()
+fn common_prefix_len(one: &[u8], other: &[u8], limit: usize) -> usize {
+    one.iter().zip(other).take(limit).take_while(|(one, other)| one == other).count()
 }
 
 /// Returns the hash that a row would have when written. `buffer` is scratch space for the encoding.
@@ -154,16 +154,16 @@ impl Changes {
     /// Returns the final change of each row, sorted by key. Rows that were created and then deleted are omitted.
     pub fn rows(&self) -> Vec<Row<'_>> {
         let key = |change: &Change| &self.bytes[change.key..change.value];
-        let mut common: CommonParts<'_> = [None; 256];
+        let mut common: CommonPrefixes<'_> = [None; 256];
         for key in self.list.iter().map(key) {
             let tag = key.first().copied().unwrap_or_default();
             let (other, length) = common[usize::from(tag)].get_or_insert((key, key.len()));
             // Most keys share the whole prefix found so far.
             if key.get(..*length) != other.get(..*length) {
-                *length = same(key, other, *length);
+                *length = common_prefix_len(key, other, *length);
             }
         }
-        let mut changes: Vec<_> = self.list.iter().map(|change| (place(key(change), &common), change)).collect();
+        let mut changes: Vec<_> = self.list.iter().map(|change| (sort_prefix(key(change), &common), change)).collect();
         changes.sort_by(|one, other| one.0.cmp(&other.0).then_with(|| key(one.1).cmp(key(other.1))));
         let mut rows = Vec::with_capacity(changes.len());
         let mut changes = changes.into_iter().peekable();
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_kept_for_as_many_changes_again() {
+    fn emptied_keeps_only_well_used_allocations() {
         let write = |mut changes: Changes, rows: u64| {
             (0..rows).for_each(|row| changes.write_row(Tag::Mark, |to| to.number(row), "a row"));
             changes
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_written_as_it_was_left() {
+    fn only_the_final_change_of_each_row_is_written() {
         let mut changes = Changes::default();
         let put =
             |changes: &mut Changes, key, row: &str, before| changes.put_row(Tag::Pool, |to| to.text(key), row, before);

@@ -7,7 +7,7 @@ use std::ops::{Index, IndexMut};
 
 /// The number of items in a chunk. A chunk of the largest rows takes a few megabytes, which bounds the copying while
 /// the first chunk grows.
-const CHUNK: usize = 4_096;
+const CHUNK_LEN: usize = 4_096;
 
 /// An append-only vector that stores its items in fixed-size chunks.
 #[derive(Debug, Clone)]
@@ -22,13 +22,13 @@ impl<T> Chunks<T> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let full = self.chunks.len().saturating_sub(1) * CHUNK;
+        let full = self.chunks.len().saturating_sub(1) * CHUNK_LEN;
         full + self.chunks.last().map_or(0, Vec::len)
     }
 
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
-        self.chunks.get(at / CHUNK)?.get(at % CHUNK)
+        self.chunks.get(at / CHUNK_LEN)?.get(at % CHUNK_LEN)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
@@ -37,9 +37,9 @@ impl<T> Chunks<T> {
 
     pub(crate) fn push(&mut self, item: T) {
         match self.chunks.last_mut() {
-            Some(last) if last.len() < CHUNK => last.push(item),
+            Some(last) if last.len() < CHUNK_LEN => last.push(item),
             Some(_) => {
-                let mut next = Vec::with_capacity(CHUNK);
+                let mut next = Vec::with_capacity(CHUNK_LEN);
                 next.push(item);
                 self.chunks.push(next);
             }
@@ -52,13 +52,13 @@ impl<T> Index<usize> for Chunks<T> {
     type Output = T;
 
     fn index(&self, at: usize) -> &T {
-        &self.chunks[at / CHUNK][at % CHUNK]
+        &self.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
 }
 
 impl<T> IndexMut<usize> for Chunks<T> {
     fn index_mut(&mut self, at: usize) -> &mut T {
-        &mut self.chunks[at / CHUNK][at % CHUNK]
+        &mut self.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
 }
 
@@ -67,20 +67,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_stay_where_they_are_while_it_grows() {
+    fn growing_does_not_move_items() {
         let mut chunks = Chunks::new();
-        let count = 3 * CHUNK + 1;
+        let count = 3 * CHUNK_LEN + 1;
         let mut places = Vec::new();
         for item in 0..count {
             assert_eq!(chunks.len(), item);
             chunks.push(item);
-            if item >= CHUNK {
+            if item >= CHUNK_LEN {
                 places.push((item, &raw const chunks[item]));
             }
         }
         assert!(places.into_iter().all(|(item, place)| place == &raw const chunks[item]));
-        chunks[CHUNK] += count;
-        let expected = |item| if item == CHUNK { item + count } else { item };
+        chunks[CHUNK_LEN] += count;
+        let expected = |item| if item == CHUNK_LEN { item + count } else { item };
         assert!((0..count).all(|item| chunks[item] == expected(item)));
     }
 }

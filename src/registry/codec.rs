@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 /// # Panics
 /// Panics if postcard cannot encode `value`, which is not the case for any type in this crate.
 pub(crate) fn append<T: ?Sized + Serialize>(value: &T, bytes: &mut Vec<u8>) {
-    postcard::serialize_with_flavor(value, End(bytes)).expect("our types hold only what postcard can encode");
+    postcard::serialize_with_flavor(value, AppendFlavor(bytes)).expect("our types hold only what postcard can encode");
 }
 
 /// A postcard flavor that appends to a borrowed vector. Postcard's own flavor takes ownership of the vector and writes
 /// one byte at a time.
-struct End<'a>(&'a mut Vec<u8>);
+struct AppendFlavor<'a>(&'a mut Vec<u8>);
 
-impl Flavor for End<'_> {
+impl Flavor for AppendFlavor<'_> {
     type Output = ();
 
     #[inline]
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_those_of_postcard() {
+    fn append_matches_postcard_encoding() {
         let value = (u64::MAX, -1_i16, ["", "é", &"a".repeat(300)].map(String::from), Some([250_u8; 16]));
         let mut bytes = vec![7];
         append(&value, &mut bytes);

@@ -22,7 +22,7 @@ use crate::worker::{Cleaning, Worker};
 
 /// The metadata of one revision's events. They share one row, since they are written, read and trimmed together.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Batch {
+struct EventBatch {
     at: LogTime,
     count: u32,
     hash: RowHash,
@@ -59,22 +59,22 @@ struct Return {
 /// How useful a return is for troubleshooting. When there are too many returns, the lower priorities are trimmed first,
 /// subject to [`limits::FAILED_JOBS_KEPT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Interest {
+enum RetentionPriority {
     Fine,
     JobFailed,
     Failed,
 }
 
-const INTERESTS: [Interest; 3] = [Interest::Fine, Interest::JobFailed, Interest::Failed];
+const RETENTION_PRIORITIES: [RetentionPriority; 3] = [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
 
 /// The key that orders ended returns for trimming: retention priority, end time and return ID.
-type Ended = (Interest, LogTime, Token);
+type TrimKey = (RetentionPriority, LogTime, Token);
 
 /// The returns collected while loading a state. A run's key starts with its return's key, so runs and returns arrive in
 /// the same order.
 #[derive(Debug, Clone, Default)]
 struct Loading {
-    returns: Vec<(Token, Option<Ended>, Return)>,
+    returns: Vec<(Token, Option<TrimKey>, Return)>,
     /// The index in `returns` of the return that the last loaded run belongs to.
     at: usize,
     /// The row hash of each ended job and whether the job failed, by return ID.
@@ -84,12 +84,12 @@ struct Loading {
 /// The in-memory keys and hashes of all cold rows.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cold {
-    events: BTreeMap<Revision, Batch>,
+    events: BTreeMap<Revision, EventBatch>,
     events_count: u64,
     /// The open returns that have a row, a job or closed runs.
     open: BTreeMap<Token, Return>,
-    ended: BTreeMap<Ended, Return>,
-    /// The number of ended returns with the priority [`Interest::JobFailed`].
+    ended: BTreeMap<TrimKey, Return>,
+    /// The number of ended returns with the priority [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
     evidence: BTreeMap<WorkerId, RowHash>,
     /// The returns that began since the digest was last settled. Those still open at that point are hashed from their
@@ -99,7 +99,7 @@ pub(crate) struct Cold {
     /// next write.
     unwritten: Vec<(WorkerId, Token)>,
     /// The change in the digest since it was last settled.
-    moved: u128,
+    digest_delta: u128,
     loading: Loading,
 }
 
@@ -120,8 +120,8 @@ impl Return {
     }
 
     /// Returns the trim key, with its priority raised if the preceding job failed.
-    fn place(&self, (interest, at, id): Ended) -> Ended {
-        (if self.job_failed { interest.max(Interest::JobFailed) } else { interest }, at, id)
+    fn place(&self, (priority, at, id): TrimKey) -> TrimKey {
+        (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
     }
 }
 
@@ -131,7 +131,7 @@ impl Loading {
     fn runs_of(&mut self, id: Token) -> Option<&mut Runs> {
         let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
         self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
-        self.returns.get_mut(self.at).map(|(.., memory)| &mut memory.runs)
+        self.returns.get_mut(self.at).map(|(.., metadata)| &mut metadata.runs)
     }
 }
 
@@ -140,11 +140,11 @@ impl Cold {
     pub(crate) fn put_events(&mut self, to: &mut Changes, revision: Revision, events: &[Event]) {
         let Some(Event { at, .. }) = events.first() else { return };
         let hash = to.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
-        self.moved = self.moved.wrapping_add(hash);
-        self.note_events(revision, Batch { at: *at, count: events.len() as u32, hash });
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
+        self.note_events(revision, EventBatch { at: *at, count: events.len() as u32, hash });
     }
 
-    fn note_events(&mut self, revision: Revision, batch: Batch) {
+    fn note_events(&mut self, revision: Revision, batch: EventBatch) {
         self.events_count += u64::from(batch.count);
         self.events.insert(revision, batch);
     }
@@ -157,22 +157,22 @@ impl Cold {
     /// Writes the row of the job that precedes a return which has just begun.
     pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
         let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
-        self.moved = self.moved.wrapping_add(hash);
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
         let (hash, job_failed) = (hash.to_le_bytes(), job.end != JobEnd::Succeeded);
         self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
     }
 
     /// Writes the row of an ended return, whose final run is `last`.
     pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
-        let mut memory = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
-        let before = u128::from_le_bytes(memory.hash);
+        let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
+        let before = u128::from_le_bytes(metadata.hash);
         let hash = to.put_row(Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row, before);
-        self.moved = self.moved.wrapping_sub(before).wrapping_add(hash);
-        memory.hash = hash.to_le_bytes();
-        memory.runs.push(last);
-        let place = memory.place(ended(row).expect("it has ended"));
-        self.failed_jobs += usize::from(place.0 == Interest::JobFailed);
-        self.ended.insert(place, memory);
+        self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
+        metadata.hash = hash.to_le_bytes();
+        metadata.runs.push(last);
+        let place = metadata.place(ended(row).expect("it has ended"));
+        self.failed_jobs += usize::from(place.0 == RetentionPriority::JobFailed);
+        self.ended.insert(place, metadata);
     }
 
     /// Writes a closed run and its report, in the form that [`row::append_run`] takes. The caller must pass the result
@@ -190,7 +190,7 @@ impl Cold {
             |bytes| row::append_run(row, report, bytes),
             0,
         );
-        self.moved = self.moved.wrapping_add(hash);
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
         (row.run, hash.to_le_bytes())
     }
 
@@ -204,11 +204,11 @@ impl Cold {
         let before = self.evidence.remove(worker).unwrap_or(0);
         if let Some(evidence) = evidence {
             let hash = to.put_row(Tag::Evidence, |key| key.worker(worker), evidence, before);
-            self.moved = self.moved.wrapping_sub(before).wrapping_add(hash);
+            self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
             self.evidence.insert(worker.clone(), hash);
         } else if before != 0 {
             to.remove(Tag::Evidence, |key| key.worker(worker));
-            self.moved = self.moved.wrapping_sub(before);
+            self.digest_delta = self.digest_delta.wrapping_sub(before);
         }
     }
 
@@ -217,22 +217,22 @@ impl Cold {
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
         let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
-        Some(self.take_in(table, key, value, workers))
+        Some(self.load_row(table, key, value, workers))
     }
 
-    fn take_in(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &Workers) -> Result<(), RowError> {
+    fn load_row(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &Workers) -> Result<(), RowError> {
         let hash = row_hash(key, value);
         let mut parts = KeyParts(&key[1..]);
         let malformed = || RowError("key is malformed".into());
         if table == Tag::Event {
             let revision = row::events_revision(key).ok_or_else(malformed)?;
             let (count, at) = row::count_events(value)?;
-            self.note_events(revision, Batch { at, count, hash });
+            self.note_events(revision, EventBatch { at, count, hash });
         } else if table == Tag::Return {
             let row = row::decode_return(value)?;
             let worker = workers.get(&row.worker).map_or(&row.worker, |worker| &worker.id);
-            let memory = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
-            self.loading.returns.push((row.return_id, ended(&row), memory));
+            let metadata = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
+            self.loading.returns.push((row.return_id, ended(&row), metadata));
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
             let runs = self.loading.runs_of(Token(id));
@@ -251,14 +251,14 @@ impl Cold {
     pub(crate) fn loaded(&mut self) {
         let Loading { returns, jobs, .. } = std::mem::take(&mut self.loading);
         let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
-        for (id, end, mut memory) in returns {
-            (memory.job, memory.job_failed) = jobs.get(&id).copied().unwrap_or_default();
+        for (id, end, mut metadata) in returns {
+            (metadata.job, metadata.job_failed) = jobs.get(&id).copied().unwrap_or_default();
             match end {
-                Some(end) => ended.push((memory.place(end), memory)),
-                None => open.push((id, memory)),
+                Some(end) => ended.push((metadata.place(end), metadata)),
+                None => open.push((id, metadata)),
             }
         }
-        self.failed_jobs = ended.iter().filter(|(place, _)| place.0 == Interest::JobFailed).count();
+        self.failed_jobs = ended.iter().filter(|(place, _)| place.0 == RetentionPriority::JobFailed).count();
         (self.open, self.ended) = (open.into_iter().collect(), ended.into_iter().collect());
     }
 
@@ -268,11 +268,11 @@ impl Cold {
     }
 
     /// Returns the number of events that may be trimmed. Counting stops at about `limit`.
-    pub(crate) fn events_to_trim(&self, now: LogTime, most: usize) -> usize {
+    pub(crate) fn events_to_trim(&self, now: LogTime, limit: usize) -> usize {
         let over = self.events_count.saturating_sub(limits::EVENTS_MAX as u64);
         let mut old: usize = 0;
         for batch in self.events.values() {
-            if now.since(batch.at) <= limits::EVENTS_AGE_MAX || old >= most {
+            if now.since(batch.at) <= limits::EVENTS_AGE_MAX || old >= limit {
                 break;
             }
             old += batch.count as usize;
@@ -296,9 +296,9 @@ impl Cold {
             && let Some((&revision, batch)) = self.events.first_key_value()
             && (now.since(batch.at) > limits::EVENTS_AGE_MAX || self.events_count > limits::EVENTS_MAX as u64)
         {
-            let Batch { count, hash, .. } = *batch;
+            let EventBatch { count, hash, .. } = *batch;
             to.remove(Tag::Event, |key| key.number(revision.0));
-            self.moved = self.moved.wrapping_sub(hash);
+            self.digest_delta = self.digest_delta.wrapping_sub(hash);
             self.events_count -= u64::from(count);
             self.events.remove(&revision);
             events += count;
@@ -308,36 +308,36 @@ impl Cold {
     }
 
     /// Returns the ended returns of one retention priority, oldest first.
-    fn ended_of(&self, interest: Interest) -> impl Iterator<Item = Ended> {
-        let from = self.ended.range((interest, LogTime(0), Token(0))..);
-        from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == interest)
+    fn ended_of(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
+        let from = self.ended.range((priority, LogTime(0), Token(0))..);
+        from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
     }
 
     /// Returns the oldest ended return of each retention priority.
-    fn oldest(&self) -> [Option<Ended>; 3] {
-        INTERESTS.map(|interest| self.ended_of(interest).next())
+    fn oldest(&self) -> [Option<TrimKey>; 3] {
+        RETENTION_PRIORITIES.map(|priority| self.ended_of(priority).next())
     }
 
     /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
-    fn return_beyond(&self, oldest: [Option<Ended>; 3], now: LogTime, age: Millis, most: usize) -> Option<Ended> {
+    fn next_return_to_trim(&self, oldest: [Option<TrimKey>; 3], now: LogTime, age: Millis, limit: usize) -> Option<TrimKey> {
         let [fine, job_failed, failed] = oldest;
         let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
         let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);
-        old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > most))
+        old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > limit))
     }
 
     /// Returns `true` if the returns exceed their maximum age or count by more than the slack, so that a trim is worth
     /// a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
-        let most = limits::RETURNS_MAX + limits::RETURNS_SLACK;
-        self.return_beyond(self.oldest(), now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), most).is_some()
+        let limit = limits::RETURNS_MAX + limits::RETURNS_SLACK;
+        self.next_return_to_trim(self.oldest(), now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), limit).is_some()
     }
 
     /// Estimates the number of rows of ended returns that may be trimmed. Counting stops at about `limit`.
-    pub(crate) fn returns_to_trim(&self, now: LogTime, most: usize) -> usize {
-        let old = |interest| self.ended_of(interest).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
+    pub(crate) fn returns_to_trim(&self, now: LogTime, limit: usize) -> usize {
+        let old = |priority| self.ended_of(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
         let over = self.ended.len().saturating_sub(limits::RETURNS_MAX);
-        let least = INTERESTS.into_iter().flat_map(old).take(most).count().max(over);
+        let least = RETENTION_PRIORITIES.into_iter().flat_map(old).take(limit).count().max(over);
         // Count one row for the return and one for its run, since few have more. The job's row is not counted here or
         // in `trim_returns`.
         least * 2
@@ -348,20 +348,20 @@ impl Cold {
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
         let (mut rows, mut oldest) = (0, self.oldest());
         while rows < limits::TRIM_ROWS_MAX as u32
-            && let Some(entry) = self.return_beyond(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
+            && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
             let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
             oldest[entry.0 as usize] = self.ended_of(entry.0).next();
-            self.failed_jobs -= usize::from(entry.0 == Interest::JobFailed);
+            self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
             if job != [0; 16] {
                 to.remove(Tag::Job, |key| key.number(!entry.2.0));
-                self.moved = self.moved.wrapping_sub(u128::from_le_bytes(job));
+                self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(job));
             }
             to.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
-            self.moved = self.moved.wrapping_sub(u128::from_le_bytes(hash));
+            self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(hash));
             for (run, hash) in runs.iter() {
                 to.remove(Tag::Run, |key| key.worker(&worker).number(entry.2.0).number(run.0));
-                self.moved = self.moved.wrapping_sub(hash);
+                self.digest_delta = self.digest_delta.wrapping_sub(hash);
                 rows += 1;
             }
             rows += 1;
@@ -382,7 +382,7 @@ impl Cold {
 
     /// Returns the number of open returns.
     pub(crate) fn open_returns(&self, workers: &Workers) -> usize {
-        let begun = self.begun.iter().filter(|(worker, id)| is_open(workers, worker, *id).is_some());
+        let begun = self.begun.iter().filter(|(worker, id)| open_cleaning(workers, worker, *id).is_some());
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
     }
 
@@ -395,7 +395,7 @@ impl Cold {
     pub(crate) fn movement(&self, workers: &Workers) -> u128 {
         let mut buffer = Vec::new();
         let rows = self.begun.iter().filter_map(|(worker, id)| open_row(worker, *id, workers));
-        rows.map(|row| hash_open(&row, &mut buffer)).fold(self.moved, u128::wrapping_add)
+        rows.map(|row| hash_open(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
     }
 
     /// Hashes the newly opened returns, and returns the change in the digest since the last call. `buffer` is scratch
@@ -405,10 +405,10 @@ impl Cold {
             let Some(row) = open_row(&worker, id, workers) else { continue };
             let hash = hash_open(&row, buffer);
             self.open.entry(id).or_insert_with(|| Return::new(&worker)).hash = hash.to_le_bytes();
-            self.moved = self.moved.wrapping_add(hash);
+            self.digest_delta = self.digest_delta.wrapping_add(hash);
             self.unwritten.push((worker, id));
         }
-        std::mem::take(&mut self.moved)
+        std::mem::take(&mut self.digest_delta)
     }
 
     /// Writes the returns that began since the last call and are still open. The digest must have been settled first.
@@ -423,25 +423,25 @@ impl Cold {
     /// Returns the sum of the hashes of all cold rows, including those not yet added to the digest.
     pub(crate) fn sum(&self, workers: &Workers) -> u128 {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
-        let hashes = |memory: &Return| {
-            let runs = memory.runs.iter().map(|(_, hash)| hash);
-            runs.chain([memory.hash, memory.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
+        let hashes = |metadata: &Return| {
+            let runs = metadata.runs.iter().map(|(_, hash)| hash);
+            runs.chain([metadata.hash, metadata.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
         };
         let returns = self.ended.values().chain(self.open.values()).map(hashes);
-        let to_come = self.movement(workers).wrapping_sub(self.moved);
+        let to_come = self.movement(workers).wrapping_sub(self.digest_delta);
         events.chain(returns).fold(to_come, u128::wrapping_add)
     }
 }
 
 /// Returns the open run of a return, or `None` if the return has ended.
-fn is_open<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
+fn open_cleaning<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
     workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
 }
 
 /// Builds the row of an open return, or returns `None` if it has ended. The row does not change while the return is
 /// open.
 fn open_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
-    Some(ReturnRow::of(worker, is_open(workers, worker, id)?, None))
+    Some(ReturnRow::of(worker, open_cleaning(workers, worker, id)?, None))
 }
 
 /// Returns the hash of an open return's row. `buffer` is scratch space for the encoding.
@@ -450,15 +450,15 @@ fn hash_open(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
 }
 
 /// Returns the trim key of a return, or `None` if it is still open.
-fn ended(row: &ReturnRow) -> Option<Ended> {
-    row.end.as_ref().map(|end| (interest(&end.result), end.ended.at, row.return_id))
+fn ended(row: &ReturnRow) -> Option<TrimKey> {
+    row.end.as_ref().map(|end| (priority(&end.result), end.ended.at, row.return_id))
 }
 
-fn interest(result: &ReturnResult) -> Interest {
+fn priority(result: &ReturnResult) -> RetentionPriority {
     match result {
         ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => {
-            Interest::Fine
+            RetentionPriority::Fine
         }
-        ReturnResult::Failed(_) | ReturnResult::Lost => Interest::Failed,
+        ReturnResult::Failed(_) | ReturnResult::Lost => RetentionPriority::Failed,
     }
 }

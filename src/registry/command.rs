@@ -345,7 +345,7 @@ impl Command {
     /// Returns `true` if the command affects only a few workers regardless of the cluster's size, so that applying it
     /// takes microseconds. Commands on sessions and pools may affect thousands.
     pub fn is_small(&self) -> bool {
-        const FEW: usize = 64;
+        const SMALL_BATCH_MAX: usize = 64;
         match self {
             Self::AcquireWorker(_)
             | Self::AcquireWorkers { .. }
@@ -358,8 +358,8 @@ impl Command {
             | Self::DropWaiter { .. }
             | Self::ExpireWaiter { .. }
             | Self::Tick => true,
-            Self::RenewLeases { renewals } => renewals.len() <= FEW,
-            Self::ReportProgress { runs } => runs.len() <= FEW,
+            Self::RenewLeases { renewals } => renewals.len() <= SMALL_BATCH_MAX,
+            Self::ReportProgress { runs } => runs.len() <= SMALL_BATCH_MAX,
             _ => false,
         }
     }

@@ -51,7 +51,7 @@ pub fn due(state: &State) -> Vec<Command> {
         for _ in 0..limits::DUE_MAX {
             let next = timers.peek().map_or(LogTime::MAX, |(at, _)| *at);
             if let Some((_, worker)) = workers.next_if(|(at, _)| *at <= next) {
-                commands.push(of_worker(state, worker));
+                commands.push(deadline_command(state, worker));
                 continue;
             }
             match timers.next() {
@@ -61,8 +61,8 @@ pub fn due(state: &State) -> Vec<Command> {
             }
         }
     }
-    let asking = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
-    commands.extend(asking.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
+    let preempting = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
+    commands.extend(preempting.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     suspended_probes(state, &mut commands);
     outage_retries(state, &mut commands);
     trims(state, &mut commands);
@@ -76,7 +76,7 @@ pub fn has_deadline(state: &State) -> bool {
 }
 
 /// Returns the command for a worker whose deadline has passed.
-fn of_worker(state: &State, id: &WorkerId) -> Command {
+fn deadline_command(state: &State, id: &WorkerId) -> Command {
     let row = state.worker(id).expect("the index lists only workers that exist");
     let (worker, token) = (id.clone(), row.token);
     match &row.state {
@@ -96,9 +96,9 @@ fn of_worker(state: &State, id: &WorkerId) -> Command {
 /// Adds the due idle checks of a pool, up to the number that it may run concurrently.
 fn idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
     let index = state.index.pools.get(pool).expect("the index lists only pools that exist");
-    let ripe = index.idle.iter().take_while(|(at, _)| *at <= until);
+    let due_checks = index.idle.iter().take_while(|(at, _)| *at <= until);
     let room = usize::try_from(index.idle_room()).unwrap_or(limits::DUE_MAX).min(limits::DUE_MAX);
-    for (_, worker) in ripe.take(room) {
+    for (_, worker) in due_checks.take(room) {
         let token = state.worker(worker).expect("the index lists only workers that exist").token;
         commands.push(Command::BeginIdleCheck { worker: worker.clone(), token });
     }

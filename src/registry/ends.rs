@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * The sorted index contains every deadline that is less than [`YOUNG`] away.
-//! * One log entry defers at most [`NOTED_MAX`] deadlines, which bounds the work that it leaves for a later entry.
+//! * The sorted index contains every deadline that is less than [`INDEX_DELAY`] away.
+//! * One log entry defers at most [`DEFERRED_PER_ENTRY_MAX`] deadlines, which bounds the work that it leaves for a later entry.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,14 +15,14 @@ use crate::time::{LogTime, Millis};
 
 /// How long a deadline must stay unchanged before it is indexed. Deadlines due within twice this time are indexed
 /// immediately.
-const YOUNG: Millis = Millis::secs(5);
+const INDEX_DELAY: Millis = Millis::secs(5);
 /// The most deadlines that one log entry may defer, which is enough for a full frame of acquires and returns. An entry
 /// that sets more, such as one that opens sessions, indexes the rest immediately.
-const NOTED_MAX: usize = limits::FRAME_COMMANDS_MAX;
+const DEFERRED_PER_ENTRY_MAX: usize = limits::FRAME_COMMANDS_MAX;
 
 /// A deadline that is waiting to enter the sorted index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Young {
+struct DeferredDeadline {
     since: LogTime,
     end: LogTime,
     slot: u32,
@@ -30,24 +30,24 @@ struct Young {
 
 /// The deadlines of the rows in a table whose keys have type `K`.
 #[derive(Debug, Clone)]
-pub(crate) struct Ends<K> {
+pub(crate) struct DeadlineIndex<K> {
     /// The deadline of each slot, or [`LogTime::MAX`] if it has none.
     ends: Vec<LogTime>,
     /// Whether each slot's deadline is in the sorted index.
     ordered: Vec<bool>,
     order: BTreeSet<(LogTime, K)>,
-    young: VecDeque<Young>,
+    deferred: VecDeque<DeferredDeadline>,
     /// The number of deadlines that the current log entry has deferred.
-    noted: usize,
+    deferred_in_entry: usize,
 }
 
-impl<K: Ord> Ends<K> {
+impl<K: Ord> DeadlineIndex<K> {
     /// The memory used per slot, whether or not it has a deadline.
     #[cfg(test)]
     pub(crate) const SLOT_BYTES: usize = size_of::<LogTime>() + size_of::<bool>();
 
     pub(crate) const fn new() -> Self {
-        Self { ends: Vec::new(), ordered: Vec::new(), order: BTreeSet::new(), young: VecDeque::new(), noted: 0 }
+        Self { ends: Vec::new(), ordered: Vec::new(), order: BTreeSet::new(), deferred: VecDeque::new(), deferred_in_entry: 0 }
     }
 
     /// Builds the index from all deadlines at once, which is faster than inserting them one by one.
@@ -55,7 +55,7 @@ impl<K: Ord> Ends<K> {
         let mut ends = Self::new();
         let mut order = Vec::new();
         for (slot, key, end) in all.filter(|(.., end)| *end < LogTime::MAX) {
-            let slot = ends.reach(slot);
+            let slot = ends.ensure_slot(slot);
             (ends.ends[slot], ends.ordered[slot]) = (end, true);
             order.push((end, key));
         }
@@ -63,7 +63,7 @@ impl<K: Ord> Ends<K> {
         ends
     }
 
-    fn reach(&mut self, slot: u32) -> usize {
+    fn ensure_slot(&mut self, slot: u32) -> usize {
         let slot = slot as usize;
         if self.ends.len() <= slot {
             self.ends.resize(slot + 1, LogTime::MAX);
@@ -79,7 +79,7 @@ impl<K: Ord> Ends<K> {
 
     /// Sets the deadline of a slot. `name` returns the key of the row in that slot.
     pub(crate) fn set(&mut self, slot: u32, name: impl Fn() -> K, end: LogTime, now: LogTime) {
-        let at = self.reach(slot);
+        let at = self.ensure_slot(slot);
         let before = std::mem::replace(&mut self.ends[at], end);
         if before == end {
             return;
@@ -90,9 +90,9 @@ impl<K: Ord> Ends<K> {
         if end == LogTime::MAX {
             return;
         }
-        if end > now + YOUNG + YOUNG && self.noted < NOTED_MAX {
-            self.noted += 1;
-            self.young.push_back(Young { since: now, end, slot });
+        if end > now + INDEX_DELAY + INDEX_DELAY && self.deferred_in_entry < DEFERRED_PER_ENTRY_MAX {
+            self.deferred_in_entry += 1;
+            self.deferred.push_back(DeferredDeadline { since: now, end, slot });
         } else {
             self.ordered[at] = self.order.insert((end, name()));
         }
@@ -101,15 +101,15 @@ impl<K: Ord> Ends<K> {
     /// Indexes the deferred deadlines that have stayed unchanged for long enough. Must be called at the start of each
     /// log entry.
     pub(crate) fn age(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
-        self.noted = 0;
-        while let Some(young) = self.young.pop_front_if(|young| young.since + YOUNG <= now) {
-            let at = young.slot as usize;
+        self.deferred_in_entry = 0;
+        while let Some(deferred) = self.deferred.pop_front_if(|deferred| deferred.since + INDEX_DELAY <= now) {
+            let at = deferred.slot as usize;
             // The slot may have a different deadline by now, or may have been given the same one twice.
-            if self.ends[at] == young.end
+            if self.ends[at] == deferred.end
                 && !self.ordered[at]
-                && let Some(name) = name(young.slot)
+                && let Some(name) = name(deferred.slot)
             {
-                self.ordered[at] = self.order.insert((young.end, name));
+                self.ordered[at] = self.order.insert((deferred.end, name));
             }
         }
     }
@@ -121,18 +121,18 @@ impl<K: Ord> Ends<K> {
 
     /// Returns `true` if no slot has a deadline, whether indexed or deferred.
     pub(crate) fn is_empty(&self) -> bool {
-        let stands = |young: &Young| self.ends[young.slot as usize] == young.end;
-        self.order.is_empty() && !self.young.iter().rev().any(stands)
+        let is_current = |deferred: &DeferredDeadline| self.ends[deferred.slot as usize] == deferred.end;
+        self.order.is_empty() && !self.deferred.iter().rev().any(is_current)
     }
 
     /// Checks that the sorted index contains exactly the deadlines that it should. Takes time linear in the number of
     /// slots.
     pub(crate) fn check(&self, now: LogTime, name: impl Fn(u32) -> Option<K>) -> Result<(), String> {
-        let young: BTreeSet<_> = self.young.iter().map(|young| (young.slot, young.end)).collect();
+        let deferred: BTreeSet<_> = self.deferred.iter().map(|deferred| (deferred.slot, deferred.end)).collect();
         for ((slot, end), ordered) in (0..).zip(&self.ends).zip(&self.ordered) {
             let right = match name(slot).filter(|_| *end < LogTime::MAX) {
                 Some(name) if *ordered => self.order.contains(&(*end, name)),
-                Some(_) => *end > now + YOUNG && young.contains(&(slot, *end)),
+                Some(_) => *end > now + INDEX_DELAY && deferred.contains(&(slot, *end)),
                 None => !ordered && *end == LogTime::MAX,
             };
             if !right {
@@ -149,25 +149,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_stands_takes_its_place() {
+    fn only_stable_deadlines_are_indexed() {
         let name = |slot: u32| move || format!("thing-{slot}");
         let named = |slot: u32| Some(name(slot)());
-        let mut ends = Ends::new();
+        let mut ends = DeadlineIndex::new();
         let (start, far) = (LogTime(1_000), LogTime(100_000));
         for slot in 0..4 {
             ends.set(slot, name(slot), far, start);
         }
         ends.set(4, name(4), LogTime(9_000), start);
-        let order = |ends: &Ends<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
+        let order = |ends: &DeadlineIndex<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
         assert_eq!(order(&ends), ["thing-4"]);
         ends.set(4, name(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
         ends.set(0, name(0), LogTime::MAX, start);
         ends.set(1, name(1), LogTime(200_000), start);
         ends.set(1, name(1), far, start);
-        ends.age(start + YOUNG, named);
+        ends.age(start + INDEX_DELAY, named);
         assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
-        ends.check(start + YOUNG, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
+        ends.check(start + INDEX_DELAY, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
         ends.set(2, name(2), LogTime::MAX, start);
         assert_eq!(order(&ends), ["thing-1", "thing-3"]);
         assert!(ends.check(start, named).is_ok(), "what has no end needs no place");
@@ -176,17 +176,17 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_leaves_a_bounded_number_to_order_to_a_later_one() {
-        let (most, far) = (NOTED_MAX as u32, LogTime(100_000));
-        let mut ends = Ends::new();
-        let enter = |ends: &mut Ends<u32>, slots: std::ops::Range<u32>, now: LogTime| {
+    fn entry_defers_a_bounded_number_of_deadlines() {
+        let (most, far) = (DEFERRED_PER_ENTRY_MAX as u32, LogTime(100_000));
+        let mut ends = DeadlineIndex::new();
+        let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
             ends.age(now, Some);
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
             ends.order().len()
         };
-        assert_eq!(enter(&mut ends, 0..3 * most, LogTime(0)), 2 * NOTED_MAX, "it orders the others itself");
-        assert_eq!(enter(&mut ends, 3 * most..4 * most, LogTime(1)), 2 * NOTED_MAX, "each may leave as many");
-        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + YOUNG), 3 * NOTED_MAX);
-        ends.check(LogTime(0) + YOUNG, Some).unwrap();
+        assert_eq!(enter(&mut ends, 0..3 * most, LogTime(0)), 2 * DEFERRED_PER_ENTRY_MAX, "it orders the others itself");
+        assert_eq!(enter(&mut ends, 3 * most..4 * most, LogTime(1)), 2 * DEFERRED_PER_ENTRY_MAX, "each may leave as many");
+        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * DEFERRED_PER_ENTRY_MAX);
+        ends.check(LogTime(0) + INDEX_DELAY, Some).unwrap();
     }
 }

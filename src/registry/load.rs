@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::changes::Changes;
-use crate::ends::Ends;
+use crate::ends::DeadlineIndex;
 use crate::failure_policy::Culprit;
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, SessionId, WaiterId, WorkerId};
 use crate::index::{Index, IndexKeys, deadline};
@@ -165,7 +165,7 @@ impl State {
     fn loaded(&mut self) -> Result<(), String> {
         each_table!(self, loaded());
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
-        self.deadlines = Ends::of(self.workers.iter_slots().filter_map(end));
+        self.deadlines = DeadlineIndex::of(self.workers.iter_slots().filter_map(end));
         self.cold.loaded();
         let clients = &self.clients;
         self.outcomes.loaded(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::changes::Changes;
-use crate::ends::Ends;
+use crate::ends::DeadlineIndex;
 use crate::id::RequestId;
 use crate::request::OutcomeRow;
 use crate::row::Table as Tag;
@@ -33,7 +33,7 @@ pub(crate) struct Outcomes {
     numbers: Vec<Numbers>,
     named: BTreeMap<Arc<str>, u32>,
     /// Outcomes that are remembered for a time, not until something else happens.
-    ends: Ends<RequestId>,
+    ends: DeadlineIndex<RequestId>,
 }
 
 /// Where a number stands, or would stand.
@@ -49,7 +49,7 @@ fn place(numbers: &Numbers, seq: u64) -> Result<usize, usize> {
 
 impl Outcomes {
     pub(crate) fn new() -> Self {
-        Self { rows: Slots::new(Tag::Outcome), numbers: Vec::new(), named: BTreeMap::new(), ends: Ends::new() }
+        Self { rows: Slots::new(Tag::Outcome), numbers: Vec::new(), named: BTreeMap::new(), ends: DeadlineIndex::new() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -162,12 +162,12 @@ impl Outcomes {
         }
     }
 
-    /// See [`Ends::age`].
+    /// See [`DeadlineIndex::age`].
     pub(crate) fn age(&mut self, now: LogTime) {
         self.ends.age(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
 
-    /// See [`Ends::order`].
+    /// See [`DeadlineIndex::order`].
     pub(crate) const fn ends(&self) -> &BTreeSet<(LogTime, RequestId)> {
         self.ends.order()
     }
@@ -190,7 +190,7 @@ impl Outcomes {
             }
             self.point(client, &id, at);
         }
-        self.ends = Ends::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
+        self.ends = DeadlineIndex::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::agent::Agent;
 use crate::changes::Changes;
 use crate::cold::Cold;
 use crate::digest::Digest;
-use crate::ends::Ends;
+use crate::ends::DeadlineIndex;
 use crate::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::group::{Group, Mark};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Token, WaiterId, WorkerId};
@@ -64,7 +64,7 @@ pub struct State {
     pub(crate) agents: Table<AgentId, Agent>,
     pub(crate) workers: Table<WorkerId, Worker>,
     /// When something is due for a worker, by the slot of its row.
-    pub(crate) deadlines: Ends<WorkerId>,
+    pub(crate) deadlines: DeadlineIndex<WorkerId>,
     pub(crate) waiters: Table<WaiterId, Waiter>,
     /// How many workers a waiter wants, where that is more than one.
     pub(crate) counts: Table<WaiterId, u32>,
@@ -138,7 +138,7 @@ impl Default for State {
             classes: Table::new(Tag::Class),
             agents: Table::new(Tag::Agent),
             workers: Table::new(Tag::Worker),
-            deadlines: Ends::new(),
+            deadlines: DeadlineIndex::new(),
             waiters: Table::new(Tag::Waiter),
             counts: Table::new(Tag::Count),
             outcomes: Outcomes::new(),

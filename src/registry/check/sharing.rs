@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Verdict, hold};
+use super::{CheckResult, ensure};
 use crate::id::PoolId;
 use crate::limits;
 use crate::queue::COMING;
@@ -16,7 +16,7 @@ use crate::waiter::{Waiter, rank};
 use crate::worker::Worker;
 
 /// The workers, waiters and sharing settings of one pool.
-struct Rows<'a> {
+struct PoolRows<'a> {
     state: &'a State,
     sharing: &'a Sharing,
     workers: Vec<&'a Worker>,
@@ -25,26 +25,26 @@ struct Rows<'a> {
 }
 
 impl State {
-    pub(super) fn check_sharing(&self) -> Verdict {
-        hold(self.unsettled.is_empty(), || "a pool is left unserved".into())?;
+    pub(super) fn check_sharing(&self) -> CheckResult {
+        ensure(self.unsettled.is_empty(), || "a pool is left unserved".into())?;
         let firsts: Vec<_> = self.index.shares.values().flat_map(|share| share.first_waiters()).collect();
         for (id, _) in self.since.iter() {
-            hold(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a line start time but is not first in its line"))?;
+            ensure(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a line start time but is not first in its line"))?;
         }
         for (id, waiter) in self.asked.iter() {
             let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
             let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
             let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
-            hold(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is marked as preempted but is not being freed"))?;
+            ensure(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is marked as preempted but is not being freed"))?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
             let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
-            hold(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
+            ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
         for ((pool, _), _) in self.usage.iter() {
-            hold(self.pools.get(pool).is_some(), || format!("usage is stored for unknown pool {pool}"))?;
+            ensure(self.pools.get(pool).is_some(), || format!("usage is stored for unknown pool {pool}"))?;
         }
         for (pool, _) in self.pools.iter() {
-            hold(self.usage(pool).count() <= limits::TEAMS_PER_POOL_MAX, || format!("{pool} has too many teams"))?;
+            ensure(self.usage(pool).count() <= limits::TEAMS_PER_POOL_MAX, || format!("{pool} has too many teams"))?;
         }
         self.index
             .shares
@@ -52,7 +52,7 @@ impl State {
             .try_for_each(|pool| self.check_turns(pool).map_err(|why| format!("pool {pool}: {why}")))
     }
 
-    fn check_turns(&self, pool: &PoolId) -> Verdict {
+    fn check_turns(&self, pool: &PoolId) -> CheckResult {
         let (index, row) = (&self.index.pools[pool], self.pools.get(pool).ok_or("it has no row")?);
         if index.waiting == 0 {
             return Ok(());
@@ -60,7 +60,7 @@ impl State {
         let mut waiters: Vec<_> = self.waiters.iter().map(|(_, row)| row).filter(|row| row.pool == *pool).collect();
         waiters.sort_by_key(|waiter| (waiter.rank, waiter.id));
         let workers = self.workers().filter(|worker| worker.id.pool == *pool).collect();
-        let rows = Rows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
+        let rows = PoolRows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
         let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_open(waiter)).collect();
         // Work on a copy, because a query sorts the index. The copy starts with the same cached order.
         let mut share = self.index.shares[pool].clone();
@@ -72,7 +72,7 @@ impl State {
             let fits = |key: &&crate::waiter::QueueKey| rows.fits(&key.0, worker);
             let keys: Vec<_> = index.wait_queues.keys().filter(fits).collect();
             let found = share.first_in_turn(index, &keys, late_before);
-            hold(found == first, || format!("first for {} is {first:?}, not {found:?}", worker.id))?;
+            ensure(found == first, || format!("first for {} is {first:?}, not {found:?}", worker.id))?;
             is_anybody_late |= first.is_some_and(|turn| !turn.in_time);
             if let Some(turn) = first.filter(|_| worker.state.kind() == crate::worker::StateKind::Available) {
                 *free.entry(turn.place.1).or_default() += 1;
@@ -82,11 +82,11 @@ impl State {
         // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
         let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
-        hold(excused || unserved.is_none(), || format!("waiter {unserved:?} is waiting although workers are free for it"))
+        ensure(excused || unserved.is_none(), || format!("waiter {unserved:?} is waiting although workers are free for it"))
     }
 }
 
-impl Rows<'_> {
+impl PoolRows<'_> {
     fn fits(&self, (name, selector): &crate::waiter::WaitKey, worker: &Worker) -> bool {
         name.as_ref().is_none_or(|name| *name == worker.id.name) && selector.matches(self.state.labels(worker))
     }
@@ -95,7 +95,7 @@ impl Rows<'_> {
         u64::from(self.state.requested_count(waiter.id))
     }
 
-    fn is_hopeful(&self, waiter: &Waiter) -> bool {
+    fn is_satisfiable(&self, waiter: &Waiter) -> bool {
         let coming = |worker: &&&Worker| COMING.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
         self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
     }
@@ -108,12 +108,12 @@ impl Rows<'_> {
             let leases = self.workers.iter().filter_map(|worker| worker.lease());
             let (used, bound) = (leases.filter(|lease| counts(&lease.job_labels)).count(), self.sharing.bound(counter));
             let keepers = self.waiters.iter().filter(|other| {
-                (2..=bound).contains(&self.count(other)) && counts(&other.job_labels) && self.is_hopeful(other)
+                (2..=bound).contains(&self.count(other)) && counts(&other.job_labels) && self.is_satisfiable(other)
             });
             let keeper = keepers.min_by_key(|other| at(other)).filter(|other| at(other) < at(waiter));
             used as u64 + keeper.map_or(0, |keeper| self.count(keeper)) + self.count(waiter) <= bound
         };
-        self.is_hopeful(waiter) && self.sharing.counters(&waiter.job_labels).iter().all(has_room)
+        self.is_satisfiable(waiter) && self.sharing.counters(&waiter.job_labels).iter().all(has_room)
     }
 
     fn first_for(&self, worker: &Worker, open: &[&Waiter], late_before: crate::time::LogTime) -> Option<Turn> {
@@ -129,9 +129,9 @@ impl Rows<'_> {
         let widest = selectors.max_by_key(|selector| (classes(selector), Arc::clone(selector)));
         let turn = |waiter: &&&Waiter| {
             let party = self.sharing.party(&waiter.job_labels);
-            let is_its = |labels: &Labels| self.sharing.party(labels) == party;
+            let is_same_party = |labels: &Labels| self.sharing.party(labels) == party;
             let is_in_line = |other: &&&Waiter| {
-                other.key == waiter.key && self.count(other) == self.count(waiter) && is_its(&other.job_labels)
+                other.key == waiter.key && self.count(other) == self.count(waiter) && is_same_party(&other.job_labels)
             };
             let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
             let since = self.state.since.get(&first.id).copied();
@@ -140,7 +140,7 @@ impl Rows<'_> {
                 return Turn { makes_way, in_time: false, has: 0, standing: stood.0, place };
             }
             let counted = self.workers.iter().filter(|worker| {
-                worker.lease().is_some_and(|lease| is_its(&lease.job_labels))
+                worker.lease().is_some_and(|lease| is_same_party(&lease.job_labels))
                     && widest.is_some_and(|selector| selector.matches(self.state.labels(worker)))
             });
             let standing = waiter.rank.max(since.map_or(0, |since| rank(since, 0)));

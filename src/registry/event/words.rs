@@ -100,7 +100,7 @@ impl fmt::Display for Fact {
             Self::WorkerNoted { worker, state, note } => write!(f, " {worker} {state}{note}"),
             Self::ReturnEnded(ended) => {
                 write!(f, " {} return={} cause={}", ended.worker, ended.return_id, ended.cause)?;
-                show(f, "epoch", ended.epoch.as_ref())?;
+                write_optional(f, "epoch", ended.epoch.as_ref())?;
                 write!(f, " result={} attempts={} took={}", ended.result, ended.attempts, ended.took)
             }
             Self::PoolCreated { pool, generation, actor } | Self::PoolUpdated { pool, generation, actor } => {
@@ -122,12 +122,12 @@ impl fmt::Display for Fact {
             Self::PoolOutageEnded { pool, cause } => write!(f, " {pool} cause={cause}"),
             Self::SessionOpened { agent, session, replaced } => {
                 write!(f, " {agent} session={session}")?;
-                show(f, "replaced", replaced.as_ref())
+                write_optional(f, "replaced", replaced.as_ref())
             }
             Self::SessionEnded { agent, session } => write!(f, " {agent} session={session}"),
             Self::WaiterQueued { pool, waiter, job, request } => {
                 write!(f, " {pool} waiter={waiter} job={job}")?;
-                show(f, "request", request.as_ref())
+                write_optional(f, "request", request.as_ref())
             }
             Self::WaiterEnded { pool, waiter, request: _, end, waited } => {
                 write!(f, " {pool} waiter={waiter} {end} waited={waited}")
@@ -144,7 +144,7 @@ impl fmt::Display for Fact {
 }
 
 /// Writes ` key=value` if `value` is present.
-fn show<T: fmt::Display>(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&T>) -> fmt::Result {
+fn write_optional<T: fmt::Display>(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&T>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }
 
@@ -152,16 +152,16 @@ impl fmt::Display for WorkerMoved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |state: Option<StateKind>| state.map_or("-".to_owned(), |state| state.to_string());
         write!(f, " {} {} -> {}", self.worker, name(self.from), name(self.to))?;
-        show(f, "cause", self.cause.as_ref())?;
-        show(f, "reason", self.reason.as_ref())?;
-        show(f, "retired", self.retired.as_ref())?;
-        show(f, "verdict", self.verdict.as_ref())?;
-        show(f, "epoch", self.epoch.as_ref())?;
-        show(f, "job", self.job.as_ref())?;
-        show(f, "run", self.run.as_ref())?;
-        show(f, "attempt", self.attempt.as_ref())?;
+        write_optional(f, "cause", self.cause.as_ref())?;
+        write_optional(f, "reason", self.reason.as_ref())?;
+        write_optional(f, "retired", self.retired.as_ref())?;
+        write_optional(f, "verdict", self.verdict.as_ref())?;
+        write_optional(f, "epoch", self.epoch.as_ref())?;
+        write_optional(f, "job", self.job.as_ref())?;
+        write_optional(f, "run", self.run.as_ref())?;
+        write_optional(f, "attempt", self.attempt.as_ref())?;
         write!(f, " elapsed={}", self.elapsed)?;
-        show(f, "actor", self.actor.as_ref())
+        write_optional(f, "actor", self.actor.as_ref())
     }
 }
 
@@ -181,7 +181,7 @@ impl fmt::Display for Note {
             Self::NextOrdered { then, actor, .. } => write!(f, " then={then} actor={actor}"),
             Self::Declared { declared, job } => {
                 write!(f, " {declared}")?;
-                show(f, "job", job.as_ref())
+                write_optional(f, "job", job.as_ref())
             }
             Self::Fenced { jobs } => write!(f, " jobs={}", jobs.join(",")),
             Self::Flapping { outages } => write!(f, " outages={}", outages.join(",")),

@@ -54,9 +54,9 @@ pub(crate) fn is_residue(reason: &MaintenanceReason, plan: &CleaningPlan, receip
     match reason {
         MaintenanceReason::CleaningFailed { step } => {
             let finds = |kind: &StepKind| matches!(kind, StepKind::Ipc | StepKind::Sockets | StepKind::Baseline);
-            let looks = |planned: &PlanStep| planned.name == *step && finds(&planned.kind);
+            let detects_residue = |planned: &PlanStep| planned.name == *step && finds(&planned.kind);
             let found = |seen: &StepView<'_>| *seen.name == **step && seen.left > 0;
-            plan.steps.iter().any(looks) && receipt.is_some_and(|receipt| receipt.steps.iter().any(found))
+            plan.steps.iter().any(detects_residue) && receipt.is_some_and(|receipt| receipt.steps.iter().any(found))
         }
         MaintenanceReason::CleaningTimedOut => false,
         MaintenanceReason::DeclaredBroken => true,

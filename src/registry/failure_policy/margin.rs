@@ -55,7 +55,7 @@ impl Thresholds {
     /// Returns the threshold for `measure`, if it has one, tightened by the recovery margin if it is in `missed`.
     pub(crate) fn bound(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
         let bound = self.of(measure)?;
-        let again = missed.has(measure);
-        Some(if again { measure.side().stricter(bound, self.recovery_margin_permille) } else { bound })
+        let was_missed = missed.has(measure);
+        Some(if was_missed { measure.side().stricter(bound, self.recovery_margin_permille) } else { bound })
     }
 }

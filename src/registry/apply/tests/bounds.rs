@@ -212,7 +212,7 @@ fn a_worker_takes_little_memory() {
     assert!(state <= 48, "a state takes {state} bytes: large data is boxed");
     let idle = size_of::<crate::worker::ClosedRun>() + size_of::<crate::worker::EndedLease>();
     let free = size_of::<(crate::worker::Offer, std::sync::Arc<str>)>() + size_of::<u32>();
-    let indexes = size_of::<WorkerId>() + free + crate::ends::Ends::<WorkerId>::SLOT_BYTES;
+    let indexes = size_of::<WorkerId>() + free + crate::ends::DeadlineIndex::<WorkerId>::SLOT_BYTES;
     let all = row + idle + indexes;
     assert!(all <= 573, "a free worker takes {all} bytes");
 }
