@@ -1,14 +1,15 @@
-//! The frame: what one log entry carries, and its bytes.
+//! The frame, which is the payload of one log entry, and its encoding.
 //!
-//! The first byte is our format version; the rest is the postcard encoding of that version's fields.
+//! The first byte is the format version, and the rest is the postcard encoding of that version's fields.
 //!
-//! Acquires, returns and reports are most of all requests, and are read by hand: names that several have become one text, and a
-//! receipt stays the bytes that it is.
+//! Acquires, returns and cleaning reports make up most requests, so they have a handwritten decoder. It shares one
+//! allocation among repeated names and leaves receipts in their encoded form.
 //!
-//! Invariants
-//! * The bytes are those of [`Request`] and [`Command`] as serde encodes them, which the tests compare.
-//! * `decode(encode(frame)) == frame`; bytes of an unknown version, or with anything left over, are an error.
-//! * A frame joined from encoded requests has the bytes of the frame encoded as a whole.
+//! # Invariants
+//!
+//! * The encoding equals the serde encoding of [`Request`] and [`Command`], which the tests verify.
+//! * `decode(encode(frame)) == frame`. An unknown version or trailing bytes are an error.
+//! * Joining encoded requests gives the same bytes as encoding the whole frame.
 
 use std::sync::Arc;
 
@@ -21,85 +22,87 @@ use crate::limits;
 use crate::plan::EncodedReceipt;
 use crate::time::LogTime;
 
-/// Version of the frame's encoding.
+/// The version of the frame encoding.
 const FORMAT: u8 = 1;
-/// The most that stands in a frame before its requests.
+/// The maximum size of a frame's header, which precedes its requests.
 const HEAD_BYTES: usize = 48;
-/// Room for each request's bytes from the start, as an acquire and a return have them; a report takes some more.
+/// The bytes to preallocate per request. This is enough for an acquire or a return; a report needs more.
 const REQUEST_BYTES: usize = 256;
 
-/// What the bytes of these commands begin with: their places in [`Command`].
+/// The first byte of each hand-decoded command, which is its variant index in [`Command`].
 const ACQUIRE_WORKER: u8 = 6;
 const BEGIN_RETURN: u8 = 9;
 const COMPLETE_CLEANING: u8 = 12;
 
-/// The content of one log entry.
+/// The payload of one log entry: a timestamp and a batch of requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
-    /// The term in which `stamp` was made; apply ignores a stamp of another term than the entry's.
+    /// The term in which `stamp` was taken. `apply` ignores the stamp if this differs from the entry's term.
     pub term: u64,
-    /// The leader's log time.
+    /// The leader's log time when it built the frame.
     pub stamp: LogTime,
-    /// The leader's wall clock in milliseconds since 1970, for people only.
+    /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
-    /// The accumulator stood still for want of a quorum's acknowledgement since this leader's last frame: the grace
-    /// begins anew. (A new term is seen by apply itself.)
+    /// Whether the leader's log clock has paused since its last frame because no quorum acknowledged it. This starts a
+    /// new grace period, as a new term does.
     pub gap: bool,
-    /// At most [`FRAME_COMMANDS_MAX`](crate::limits::FRAME_COMMANDS_MAX).
+    /// The requests, at most [`FRAME_COMMANDS_MAX`](crate::limits::FRAME_COMMANDS_MAX) of them.
     pub requests: Vec<Request>,
 }
 
-/// A command and, where its caller may retry it, the mark that makes the retry the same request.
+/// A command, with a deduplication mark if its caller may retry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// `None`: fenced by its own content, or not safe to retry.
+    /// The deduplication mark, or `None` if the command is fenced by its own content or is not safe to retry.
     pub mark: Option<RequestMark>,
-    /// What to do.
+    /// The command to execute.
     pub command: Command,
 }
 
-/// Requests as their bytes stand in a frame: their size is known before the frame is made, and a frame is made of many
-/// without encoding any again.
+/// Requests in their encoded form. This makes their size known in advance, and lets a frame be assembled without
+/// encoding them again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EncodedRequests {
     bytes: Vec<u8>,
     count: usize,
 }
 
-/// What stands in a frame before its requests: term, stamp, wall clock, gap, and how many requests follow.
+/// The header of a frame: term, stamp, wall-clock time, gap flag and request count.
 type Head = (u64, LogTime, u64, bool, u64);
 
-/// Makes a retried request the same request.
+/// The metadata that lets the registry recognize a retried request and execute it only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestMark {
-    /// The id.
+    /// The request ID that the client chose.
     pub id: RequestId,
-    /// Hash of method, caller, `not_after` and the fields that decide the effect.
+    /// A hash of the method, the caller, `not_after` and the fields that determine the request's effect.
     pub identity: Identity,
-    /// After this log time the request is refused, and its outcome forgotten.
+    /// The log time after which the request is refused and its outcome is deleted.
     pub not_after: LogTime,
-    /// Attempt 2 or later, no attempt given, or proposed again by a server: a refusal is recorded too.
+    /// Whether an earlier copy of the request may exist, in which case a refusal is recorded too. This is set from the
+    /// second attempt on, if the attempt is unknown, or if a server proposes the request again.
     pub retry: bool,
-    /// Every seq below this has been answered to the client (numbered ids only).
+    /// The sequence number below which the client has received all responses. Applies only to numbered IDs.
     pub answered_below: u64,
 }
 
-/// Bytes that are not a frame of a known version.
+/// An error from decoding a frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The version byte is missing or unknown: stop before applying it.
+    /// The version byte is missing or unknown. The replica must stop instead of applying the entry.
     #[error("frame format {0:?} is unknown; this build knows {FORMAT}")]
     UnknownFormat(Option<u8>),
-    /// The rest does not decode.
+    /// The frame's body is malformed.
     #[error("frame does not decode: {0}")]
     Malformed(String),
-    /// It raises the feature level above what this build knows: stop before applying it.
+    /// The frame raises the feature level above what this build supports. The replica must stop instead of applying the
+    /// entry.
     #[error("feature level {0} is unknown")]
     UnknownFeatureLevel(u32),
 }
 
 impl Frame {
-    /// The frame's bytes.
+    /// Encodes the frame.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + self.requests.len() * REQUEST_BYTES);
         bytes.push(FORMAT);
@@ -107,7 +110,7 @@ impl Frame {
         bytes
     }
 
-    /// The bytes of a frame with these fields, in the order of [`Frame`]'s, and these requests.
+    /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
         let head: Head = (term, stamp, wall_ms, gap, count as u64);
@@ -119,12 +122,12 @@ impl Frame {
         bytes
     }
 
-    /// BLAKE3 of a frame's bytes, in hexadecimal: what tells whether two replicas have the same entry.
+    /// Returns the hexadecimal BLAKE3 hash of an encoded frame, for checking whether two replicas have the same entry.
     pub fn hash(bytes: &[u8]) -> String {
         blake3::hash(bytes).to_hex().to_string()
     }
 
-    /// The frame of these bytes.
+    /// Decodes a frame.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some((&FORMAT, mut body)) = bytes.split_first() else {
             return Err(FrameError::UnknownFormat(bytes.first().copied()));
@@ -146,7 +149,7 @@ impl Frame {
         Ok(Self { term, stamp, wall_ms, gap, requests })
     }
 
-    /// The feature level that the frame raises to and this build does not know, if any.
+    /// Returns the feature level that the frame raises the cluster to, if this build does not support it.
     fn unknown_level(&self) -> Option<u32> {
         let raised = |request: &Request| {
             if let Command::RaiseFeatureLevel { level } = &request.command { Some(*level) } else { None }
@@ -154,13 +157,13 @@ impl Frame {
         self.requests.iter().filter_map(raised).find(|level| *level > limits::FEATURE_LEVEL)
     }
 
-    /// The number of commands in a frame's bytes, without decoding them; `None` where they are no frame of ours.
+    /// Returns the number of commands in an encoded frame without decoding them, or `None` if the header is invalid.
     pub fn count(bytes: &[u8]) -> Option<usize> {
         split(bytes).map(|(count, _)| count)
     }
 }
 
-/// How many requests a frame's bytes have, and theirs.
+/// Returns the request count of an encoded frame and the bytes of its requests.
 fn split(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FORMAT, body) = bytes.split_first()? else { return None };
     let (head, requests): (Head, &[u8]) = postcard::take_from_bytes(body).ok()?;
@@ -168,24 +171,25 @@ fn split(bytes: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 impl Request {
-    /// A request without a mark.
+    /// Creates a request without a deduplication mark.
     pub fn unmarked(command: Command) -> Self {
         Self { mark: None, command }
     }
 }
 
 impl EncodedRequests {
-    /// None yet, with room for so many.
+    /// Creates an empty list with capacity for `requests` requests.
     pub fn with_room(requests: usize) -> Self {
         Self { bytes: Vec::with_capacity(requests * REQUEST_BYTES), count: 0 }
     }
 
-    /// Those of a frame's bytes, which [`Frame::decode`] has accepted: they are not looked at here.
+    /// Extracts the requests from an encoded frame without validating them. [`Frame::decode`] must already have
+    /// accepted the frame.
     pub fn of_frame(bytes: &[u8]) -> Option<Self> {
         split(bytes).map(|(count, requests)| Self { bytes: requests.to_vec(), count })
     }
 
-    /// Adds a request; the bytes that it takes.
+    /// Appends a request and returns its encoded size.
     pub fn push(&mut self, request: &Request) -> usize {
         let before = self.bytes.len();
         request.write(&mut self.bytes);
@@ -193,29 +197,29 @@ impl EncodedRequests {
         self.bytes.len() - before
     }
 
-    /// Takes the last request out again, which had these bytes.
+    /// Removes and returns the last request, whose encoded size must be `bytes`.
     pub fn pop(&mut self, bytes: usize) -> Self {
         self.count -= 1;
         Self { bytes: self.bytes.split_off(self.bytes.len() - bytes), count: 1 }
     }
 
-    /// How many there are.
+    /// Returns the number of requests.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Bytes that they take in a frame.
+    /// Returns the total encoded size of the requests in bytes.
     pub fn size(&self) -> usize {
         self.bytes.len()
     }
 }
 
-/// What the requests of a frame share while it is read.
+/// The allocations that the requests of a frame share during decoding.
 #[derive(Default)]
 struct Shared {
-    /// Names that were read last, each in the place that its length and last letter give it.
+    /// A small cache of recently decoded names, indexed by length and last byte.
     names: [Option<Arc<str>>; 16],
-    /// The frame's bytes from its first receipt on.
+    /// A copy of the frame's bytes from its first receipt on, which all its receipts point into.
     receipts: Option<Arc<[u8]>>,
 }
 

@@ -1,6 +1,7 @@
-//! The one row that is about the whole group: log time and its grace, counters, the feature level.
+//! The cluster-wide state: log time, the grace period, counters, the feature level and digest marks.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * `log_time` and `next_token` only grow.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,42 +13,42 @@ use crate::id::{ClusterId, ReplicaId, Revision};
 use crate::limits;
 use crate::time::LogTime;
 
-/// The group's row.
+/// The single row of cluster-wide state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Group {
-    /// Set by the bootstrap command.
+    /// The cluster's ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// Who votes on digests.
+    /// The replicas whose digests are compared.
     pub voters: BTreeSet<ReplicaId>,
-    /// The register of log time.
+    /// The current log time.
     pub log_time: LogTime,
-    /// Wall time of the newest frame, for people.
+    /// The wall-clock time of the newest frame in Unix milliseconds, for display only.
     pub wall_ms: u64,
-    /// The term of the newest frame.
+    /// The Raft term of the newest frame.
     pub term: u64,
-    /// Timed commands are held back until then.
+    /// The end of the grace period, until which timed commands are postponed.
     pub held_until: LogTime,
-    /// The next token, session or waiter.
+    /// The next value of the counter for tokens, session IDs and waiter IDs.
     pub next_token: u64,
-    /// What apply does is a function of it.
+    /// The cluster's feature level, which determines how `apply` behaves.
     pub feature_level: u32,
-    /// The digest mark on which replicas disagree without a majority.
+    /// The digest mark on which replicas disagree without a majority, if any.
     pub diverged: Option<Revision>,
-    /// Events up to here are trimmed.
+    /// The revision up to which events have been trimmed.
     pub events_trimmed: Revision,
 }
 
-/// A digest mark.
+/// A digest mark: a revision at which the replicas compare their state digests.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Mark {
-    /// What each replica reported first.
+    /// The first digest that each replica reported.
     pub reports: BTreeMap<ReplicaId, Digest>,
-    /// What a majority has.
+    /// The digest that a majority reported, once there is one.
     pub agreed: Option<Digest>,
 }
 
 impl Mark {
-    /// Whether replicas reported different values and none has a majority.
+    /// Returns `true` if replicas reported different digests and none has a majority.
     pub fn is_disputed(&self) -> bool {
         let mut values = self.reports.values();
         let first = values.next();
@@ -56,12 +57,13 @@ impl Mark {
 }
 
 impl Group {
-    /// Until when a timed command with this deadline is not done.
+    /// Returns the time at which a command with this deadline becomes due, allowing for the grace period.
     pub fn due_at(&self, deadline: LogTime) -> LogTime {
         deadline.max(self.held_until.min(deadline + limits::GRACE_PAST_DEADLINE_MAX))
     }
 
-    /// Deadlines up to here are due now. The inverse of [`Group::due_at`].
+    /// Returns the latest deadline that is currently due, or `None` if none can be. This is the inverse of
+    /// [`Group::due_at`].
     pub fn due_until(&self) -> Option<LogTime> {
         if self.log_time >= self.held_until {
             return Some(self.log_time);

@@ -1,11 +1,12 @@
-//! Health in numbers: what is measured of a host, and the bounds that a pool sets.
+//! Health measurements of a host, and the thresholds that a pool sets for them. All values are integers, so that every
+//! replica compares them identically.
 //!
-//! Invariants
-//! * What has a bound and was not measured is missed; whether it was missed before stays.
-//! * A measure without a bound is never missed.
-//! * With a margin of zero the past makes no difference.
+//! # Invariants
 //!
-//! Never here: floating point; what a verdict does to a worker.
+//! * A measurement that has a threshold but is missing fails the check, and stays in the missed set only if it was
+//!   there before.
+//! * A measurement without a threshold never fails.
+//! * With a recovery margin of zero, earlier misses have no effect.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,100 +16,102 @@ mod measure;
 
 pub use measure::Measure;
 
-/// Bounds of health; a measure whose bound is set must be in the receipt.
+/// A pool's health thresholds. A receipt must include each measurement that has a threshold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thresholds {
-    /// Free bytes on the disk of the roots.
+    /// The minimum free space in bytes on the disk that holds the worker's directories.
     pub disk_free_bytes_min: Option<u64>,
-    /// Free share of that disk, in permille.
+    /// The minimum free share of the worker's disk, in permille.
     pub disk_free_permille_min: Option<u64>,
-    /// Free share of its inodes, in permille.
+    /// The minimum share of free inodes on the worker's disk, in permille.
     pub inodes_free_permille_min: Option<u64>,
-    /// Available memory in bytes.
+    /// The minimum available memory in bytes.
     pub memory_available_bytes_min: Option<u64>,
-    /// CPU pressure now (some), in hundredths of a percent.
+    /// The maximum current CPU pressure (PSI `some`), in hundredths of a percent.
     pub cpu_pressure_centipercent_max: Option<u64>,
-    /// Runnable tasks now per CPU, in permille.
+    /// The maximum number of runnable tasks per CPU, in permille.
     pub runnable_per_cpu_permille_max: Option<u64>,
-    /// Distance of the host's wall clock from the leader's, in milliseconds.
+    /// The maximum difference between the host's wall clock and the leader's, in milliseconds.
     pub clock_skew_ms_max: Option<u64>,
-    /// Memory pressure now (some), in hundredths of a percent.
+    /// The maximum current memory pressure (PSI `some`), in hundredths of a percent.
     pub memory_pressure_centipercent_max: Option<u64>,
-    /// IO pressure now (some), in hundredths of a percent.
+    /// The maximum current IO pressure (PSI `some`), in hundredths of a percent.
     pub io_pressure_centipercent_max: Option<u64>,
-    /// Used share of the swap space, in permille.
+    /// The maximum used share of swap space, in permille.
     pub swap_used_permille_max: Option<u64>,
-    /// 0: the roots' file system must be writable. 1: it may be read-only.
+    /// Whether the worker's file system may be read-only: 0 requires it to be writable, and 1 allows either.
     pub read_only_max: Option<u64>,
-    /// Processes that the host's kernel killed for lack of memory since the worker was last accepted.
+    /// The maximum number of OOM kills on the host since the worker last passed its checks.
     pub oom_kills_host_max: Option<u64>,
-    /// Of them, those in the worker's own groups.
+    /// The maximum number of OOM kills in the worker's own cgroups since it last passed its checks.
     pub oom_kills_worker_max: Option<u64>,
-    /// Time to a replica and back, in milliseconds.
+    /// The maximum round-trip time to a replica, in milliseconds.
     pub round_trip_ms_max: Option<u64>,
-    /// By how much of its bound a measure that missed it must pass it, in permille.
+    /// The margin by which a measurement must clear a threshold that it missed before, in permille of the threshold.
     pub recovery_margin_permille: u32,
 }
 
-/// What was measured, in whole numbers; `None` was not measured.
+/// The health measurements of a host. `None` means that a value was not measured.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Measures {
-    /// See [`Thresholds::disk_free_bytes_min`].
+    /// The free disk space in bytes. See [`Thresholds::disk_free_bytes_min`].
     pub disk_free_bytes: Option<u64>,
-    /// See [`Thresholds::disk_free_permille_min`].
+    /// The free share of the disk. See [`Thresholds::disk_free_permille_min`].
     pub disk_free_permille: Option<u64>,
-    /// See [`Thresholds::inodes_free_permille_min`]; 1000 where the file system does not count inodes.
+    /// The share of free inodes, or 1000 if the file system does not count inodes. See
+    /// [`Thresholds::inodes_free_permille_min`].
     pub inodes_free_permille: Option<u64>,
-    /// See [`Thresholds::memory_available_bytes_min`].
+    /// The available memory in bytes. See [`Thresholds::memory_available_bytes_min`].
     pub memory_available_bytes: Option<u64>,
-    /// See [`Thresholds::cpu_pressure_centipercent_max`].
+    /// The CPU pressure. See [`Thresholds::cpu_pressure_centipercent_max`].
     pub cpu_pressure_centipercent: Option<u64>,
-    /// See [`Thresholds::memory_pressure_centipercent_max`].
+    /// The memory pressure. See [`Thresholds::memory_pressure_centipercent_max`].
     pub memory_pressure_centipercent: Option<u64>,
-    /// See [`Thresholds::io_pressure_centipercent_max`].
+    /// The IO pressure. See [`Thresholds::io_pressure_centipercent_max`].
     pub io_pressure_centipercent: Option<u64>,
-    /// See [`Thresholds::runnable_per_cpu_permille_max`].
+    /// The runnable tasks per CPU. See [`Thresholds::runnable_per_cpu_permille_max`].
     pub runnable_per_cpu_permille: Option<u64>,
-    /// Load average of one minute, in permille; never judged: it still speaks of the job that has ended.
+    /// The one-minute load average, in permille. It has no threshold, because it still reflects the job that just
+    /// ended.
     pub load1_permille: Option<u64>,
-    /// See [`Thresholds::clock_skew_ms_max`]: the least that it can be.
+    /// A lower bound on the clock skew. See [`Thresholds::clock_skew_ms_max`].
     pub clock_skew_ms: Option<u64>,
-    /// How much larger it can be, for people.
+    /// The amount by which the real skew may exceed `clock_skew_ms`, for display only.
     pub clock_skew_uncertainty_ms: Option<u64>,
-    /// See [`Thresholds::swap_used_permille_max`]; 0 where there is no swap space.
+    /// The used share of swap space, or 0 if there is none. See [`Thresholds::swap_used_permille_max`].
     pub swap_used_permille: Option<u64>,
-    /// See [`Thresholds::read_only_max`].
+    /// 1 if the worker's file system is read-only, otherwise 0. See [`Thresholds::read_only_max`].
     pub read_only: Option<u64>,
-    /// See [`Thresholds::oom_kills_host_max`].
+    /// The number of OOM kills on the host. See [`Thresholds::oom_kills_host_max`].
     pub oom_kills_host: Option<u64>,
-    /// See [`Thresholds::oom_kills_worker_max`].
+    /// The number of OOM kills in the worker's cgroups. See [`Thresholds::oom_kills_worker_max`].
     pub oom_kills_worker: Option<u64>,
-    /// See [`Thresholds::round_trip_ms_max`].
+    /// The round-trip time to a replica. See [`Thresholds::round_trip_ms_max`].
     pub round_trip_ms: Option<u64>,
 }
 
-/// What comes of comparing measures with thresholds.
+/// The result of comparing measurements with thresholds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Assessment {
-    /// The first measure that is not as it must be.
+    /// The first measurement that failed, if any.
     pub(crate) first: Option<Miss>,
-    /// All that must pass their bounds by the margin from now on.
+    /// The measurements that must clear their thresholds by the recovery margin from now on.
     pub(crate) missed: MissedThresholds,
 }
 
-/// A measure that is not as it must be.
+/// A measurement that is missing or outside its threshold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Miss {
-    /// Which.
+    /// The measurement that failed.
     pub(crate) measure: Measure,
-    /// It is not in the receipt.
+    /// Whether the measurement is missing from the receipt.
     pub(crate) unmeasured: bool,
-    /// In words, for people.
+    /// A description of the failure, which is stored as evidence.
     pub(crate) words: String,
 }
 
 impl Measures {
-    /// What was measured of this, if it was.
+    /// Returns the value of `measure`, or `None` if it was not measured.
     pub const fn of(&self, measure: Measure) -> Option<u64> {
         match measure {
             Measure::DiskFreeBytes => self.disk_free_bytes,
@@ -130,7 +133,7 @@ impl Measures {
 }
 
 impl Thresholds {
-    /// The bound of this, if it has one.
+    /// Returns the threshold for `measure`, if it has one.
     pub const fn of(&self, measure: Measure) -> Option<u64> {
         match measure {
             Measure::DiskFreeBytes => self.disk_free_bytes_min,
@@ -150,7 +153,8 @@ impl Thresholds {
         }
     }
 
-    /// Compares measures with these thresholds, for a worker that missed some `before`.
+    /// Compares measurements with these thresholds. The recovery margin applies to those in `before`, which the worker
+    /// missed earlier.
     pub(crate) fn assess(&self, measures: &Measures, before: MissedThresholds) -> Assessment {
         let (mut first, mut missed) = (None, MissedThresholds::default());
         for measure in Measure::ALL {
@@ -177,10 +181,13 @@ impl Thresholds {
 }
 
 impl Default for Thresholds {
-    /// Disk 256 MiB and 2 %, inodes 2 %, memory 64 MiB, a writable file system; the rest is measured and not judged,
-    /// because a default would do harm: pressure and swap still speak of the job that has ended, the leader's clock may
-    /// itself be wrong and then all workers would be, and how many kills or how slow a link are too much, only the
-    /// pool's owner knows. 10 % of margin is more than free space and memory move by themselves between two looks.
+    /// Returns the defaults: 256 MiB and 2% of free disk space, 2% of free inodes, 64 MiB of memory and a writable file
+    /// system.
+    ///
+    /// The other measurements have no default threshold, because any default would do harm. Pressure and swap still
+    /// reflect the job that just ended. The leader's own clock may be wrong, which would fail every worker. Only the
+    /// pool's owner knows how many OOM kills or how slow a link are acceptable. The 10% recovery margin exceeds the
+    /// normal drift of free space and memory between two checks.
     fn default() -> Self {
         Self {
             disk_free_bytes_min: Some(256 << 20),

@@ -1,10 +1,11 @@
-//! Names and numbers that identify things: small types, so that the compiler keeps a run from being used as a session.
+//! Newtypes for IDs, so that the compiler prevents mistakes such as using a run token as a session ID.
 //!
-//! Text ids share their bytes (`Arc<str>`), so a clone is cheap. Their syntax is checked in `wire`; here they are
+//! String IDs hold an `Arc<str>`, so they are cheap to clone. The `wire` crate validates their syntax; here they are
 //! opaque and ordered by their bytes.
 //!
-//! Invariants
-//! * Tokens are drawn from one counter of the state: an epoch and a run of one worker are totally ordered.
+//! # Invariants
+//!
+//! * All tokens come from one counter, so the epochs and runs of a worker are totally ordered.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -14,7 +15,8 @@ use std::sync::Arc;
 use serde::de::{Deserializer, Error, Visitor};
 use serde::{Deserialize, Serialize};
 
-/// Reads a text straight into what is shared. Serde makes it a `String` first, and every command and row has several.
+/// Deserializes a string directly into an `Arc<str>`. Serde would allocate a `String` first, and every command and row
+/// contains several.
 pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
     struct Text;
 
@@ -33,13 +35,13 @@ pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::
     from.deserialize_str(Text)
 }
 
-/// Whether two texts are equal. Most names are compared with themselves, since rows and commands in work share them.
+/// Compares two strings for equality, checking the pointers first because rows and commands usually share their names.
 #[inline]
 fn same(one: &Arc<str>, other: &Arc<str>) -> bool {
     Arc::ptr_eq(one, other) || **one == **other
 }
 
-/// The order of two texts.
+/// Orders two strings, checking the pointers first.
 #[inline]
 fn order(one: &Arc<str>, other: &Arc<str>) -> Ordering {
     if Arc::ptr_eq(one, other) { Ordering::Equal } else { one.cmp(other) }
@@ -79,7 +81,7 @@ macro_rules! text_id {
         }
 
         impl $name {
-            /// The text of the id.
+            /// Returns the ID as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -148,35 +150,36 @@ text_id! {
     AccountId
 }
 text_id! {
-    /// An agent's lasting id, made by the agent and kept in its state folder.
+    /// An agent's persistent ID, which the agent generates and keeps in its state directory.
     AgentId
 }
 text_id! {
-    /// The holder's id for its work, chosen by the client.
+    /// The ID of a job, chosen by the client.
     JobId
 }
 text_id! {
-    /// One running client library: the first half of its request ids.
+    /// The ID of one running client library instance, which is the first part of its request IDs.
     ClientId
 }
 text_id! {
-    /// The cluster's random id, fixed by the bootstrap command.
+    /// The cluster's random ID, set by the bootstrap command.
     ClusterId
 }
 number_id! {
-    /// The index of the log entry that changed something, as a watcher sees it.
+    /// A position in the Raft log, which identifies the entry that made a change.
     Revision
 }
 number_id! {
-    /// A fencing token: an epoch (of a lease) or a run (of a cleaning). Zero is "none yet".
+    /// A fencing token, which is either the epoch of a lease or the ID of a cleaning run. Zero means that there is none
+    /// yet.
     Token
 }
 number_id! {
-    /// One agent's presence, from `OpenSession` to `EndSession`; drawn from the token counter.
+    /// The ID of an agent's session, which lasts from `OpenSession` to `EndSession`. It comes from the token counter.
     SessionId
 }
 number_id! {
-    /// One queued acquire; drawn from the token counter, so older waiters have lower ids.
+    /// The ID of a queued acquire. It comes from the token counter, so older waiters have lower IDs.
     WaiterId
 }
 number_id! {
@@ -184,44 +187,45 @@ number_id! {
     ReplicaId
 }
 hash_id! {
-    /// The first 16 bytes of the BLAKE3 of a receipt as the log has it.
+    /// The first 16 bytes of the BLAKE3 hash of a receipt as encoded in the log.
     ReceiptDigest, 16
 }
 
 impl ReceiptDigest {
-    /// That of a receipt with these bytes. The version of their format is hashed before them.
+    /// Computes the digest of an encoded receipt, prefixed with the format version.
     pub(crate) fn of(bytes: &[u8]) -> Self {
         let hash = blake3::Hasher::new().update(&[crate::row::FORMAT]).update(bytes).finalize();
         Self(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 
-    /// Its first eight bytes: enough to distinguish the receipts of one run.
+    /// Returns the first eight bytes, which are enough to distinguish the receipts of one run.
     pub fn first_half(&self) -> u64 {
         u64::from_be_bytes(*self.0.first_chunk().expect("eight bytes of sixteen"))
     }
 }
 
 hash_id! {
-    /// SHA-256 of a secret. The registry never sees a secret itself.
+    /// The SHA-256 hash of a secret. The registry never sees the secret itself.
     SecretHash, 32
 }
 hash_id! {
-    /// Hash of a request's method, caller, `not_after` and the fields that decide its effect.
+    /// A hash of a request's method, caller, `not_after` and the fields that determine its effect. It detects the reuse
+    /// of a request ID.
     Identity, 16
 }
 
 /// A worker's full name: `pools/<pool>/workers/<name>`.
 #[derive(Debug, Clone, Eq, Serialize, Deserialize)]
 pub struct WorkerId {
-    /// The pool that the worker belongs to for ever.
+    /// The pool that the worker belongs to, which never changes.
     pub pool: PoolId,
-    /// The name within the pool.
+    /// The worker's name within its pool.
     #[serde(deserialize_with = "shared")]
     pub name: Arc<str>,
 }
 
 impl WorkerId {
-    /// The worker `name` of `pool`.
+    /// Creates the ID of the worker `name` in `pool`.
     pub fn new(pool: impl Into<PoolId>, name: impl Into<Arc<str>>) -> Self {
         Self { pool: pool.into(), name: name.into() }
     }
@@ -261,17 +265,17 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// A client-chosen id that makes a retried request the same request.
+/// A client-chosen ID by which the registry recognizes a retried request.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RequestId {
-    /// From a client library that numbers its requests.
+    /// An ID from a client library that numbers its requests.
     Numbered {
-        /// The library's own id.
+        /// The ID of the client library instance.
         client: ClientId,
-        /// Its sequence number, never used twice.
+        /// The request's sequence number, which the client never reuses.
         seq: u64,
     },
-    /// Any other id; lives until its `not_after`.
+    /// An arbitrary string ID, whose outcome is kept until the request's `not_after` time.
     Named(Arc<str>),
 }
 

@@ -1,12 +1,11 @@
-//! The indexes: everything that can be computed from the tables, kept so that no path scans them.
+//! The in-memory indexes, which are derived from the tables so that no command has to scan them.
 //!
-//! What the indexes hold of a worker follows from its [`IndexKeys`], but for the list of its agent; a change takes the keys before
-//! and after and moves only what differs. Workers' deadlines are not here but in `State::deadlines`.
+//! Apart from the list of each agent's workers, a worker's index entries follow from its [`IndexKeys`]. An update
+//! compares the keys before and after a change. Worker deadlines are indexed separately, in `State::deadlines`.
 //!
-//! Invariants
-//! * The indexes equal those that are built anew from the tables; `State::check` compares them.
+//! # Invariants
 //!
-//! Never here: decisions.
+//! * The indexes always equal those rebuilt from the tables, which `State::check` verifies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,95 +22,95 @@ use crate::waiter::{Place, QueueKey, Waiter};
 use crate::warm::WarmIndex;
 use crate::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
 
-/// Whose deadline it is, where it is not a worker's.
+/// A deadline that does not belong to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// A waiter's end.
+    /// The expiry of a waiter.
     Waiter(WaiterId),
-    /// The next idle check of a pool that may have one more.
+    /// The next idle check of a pool that has room for another.
     Idle(PoolId),
 }
 
-/// All indexes.
+/// All indexes of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Index {
     pub(crate) timers: BTreeSet<(LogTime, Timer)>,
-    /// Ready workers without a cordon.
+    /// The Ready workers that are not cordoned.
     pub(crate) admissions: BTreeSet<WorkerId>,
-    /// Pools with pending grants.
+    /// The pools with pending grants.
     pub(crate) pending_grants: BTreeSet<PoolId>,
-    /// Pools that are deleted and not yet empty.
+    /// The pools that are deleted but not yet empty.
     pub(crate) closed: BTreeSet<PoolId>,
     pub(crate) sessions: BTreeMap<SessionId, AgentId>,
     pub(crate) agent_workers: BTreeMap<AgentId, BTreeSet<WorkerId>>,
     pub(crate) pools: BTreeMap<PoolId, PoolIndex>,
-    /// Of the pools that have `share_by`, `make_way` or limits.
+    /// The sharing indexes of the pools that have `share_by`, `make_way` or limits.
     pub(crate) shares: BTreeMap<PoolId, ShareIndex>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
-    /// Accounts that end.
+    /// The accounts that expire, ordered by expiry time.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,
-    /// Job keys that are not blocked, by the time at which they are forgotten.
+    /// The job keys that are not blocked, ordered by expiry time.
     pub(crate) job_key_ends: BTreeSet<(LogTime, JobKeyId)>,
-    /// Probes that are suspended.
+    /// The suspended probes of all pools.
     pub(crate) suspended: BTreeSet<(PoolId, Arc<str>)>,
 }
 
 /// The indexes of one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PoolIndex {
-    /// Workers by state, in the order of [`StateKind::ALL`].
+    /// The number of workers in each state, in the order of [`StateKind::ALL`].
     pub(crate) counts: [u64; 7],
     pub(crate) class_of: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
-    /// Job keys that something counts against.
+    /// The number of job keys that have strikes.
     pub(crate) job_keys: u64,
-    /// Open runs by the generation that they froze.
+    /// The number of open runs that use each settings generation.
     pub(crate) frozen: BTreeMap<u64, u64>,
-    /// Free workers by the time of their idle check.
+    /// The free workers, ordered by the time of their idle check.
     pub(crate) idle: BTreeSet<(LogTime, WorkerId)>,
-    /// Workers in an idle check.
+    /// The number of workers that are in an idle check.
     pub(crate) idle_checking: u64,
-    /// How many workers went to Maintenance for a probe or step, by the slot of the last time.
+    /// The number of workers that each probe or step sent to Maintenance, by the time slot of their latest failure.
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
-    /// Workers that are served and in Maintenance for one probe alone, by that probe.
+    /// The connected workers that are in Maintenance only because of one probe, by probe name.
     pub(crate) failed_probes: BTreeMap<Arc<str>, BTreeSet<WorkerId>>,
     /// The number of rows in `State::failed_checks`, by cause.
     pub(crate) failing: BTreeMap<MaintenanceReason, u64>,
-    /// Workers by their [`Worker::delayed_retry_cause`].
+    /// The workers grouped by their [`Worker::delayed_retry_cause`].
     pub(crate) delayed_retries: BTreeMap<MaintenanceReason, BTreeSet<WorkerId>>,
     /// The number of quarantined workers that are not Retired.
     pub(crate) quarantined: u64,
-    /// Workers that do not come back by themselves, by what keeps them, since when.
+    /// The workers that will not return to service on their own, by cause and start time.
     pub(crate) absent: BTreeMap<Absence, BTreeSet<(LogTime, Arc<str>)>>,
     pub(crate) warm: WarmIndex,
-    /// The pool's entry among the timers.
+    /// The time of the pool's entry in `Index::timers`, if it has one.
     idle_timer: Option<LogTime>,
 }
 
-/// The indexes of one class.
+/// The indexes of one class, which is the set of a pool's workers that have identical labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ClassIndex {
     pub(crate) labels: Arc<Labels>,
     pub(crate) members: u64,
-    /// The same by state, in the order of [`StateKind::ALL`].
+    /// The number of the class's workers in each state, in the order of [`StateKind::ALL`].
     pub(crate) counts: [u64; 7],
-    /// Available workers in the order of the choice.
+    /// The Available workers, in the order in which they are chosen.
     pub(crate) free: BTreeSet<(Offer, Arc<str>)>,
-    /// Wait queues for any worker, not a named one, that this class fits.
+    /// The wait queues that this class matches, excluding those for a named worker.
     pub(crate) wait_keys: BTreeSet<QueueKey>,
 }
 
-/// Waiters for the same workers, and for as many.
+/// A queue of waiters that have the same selector, worker name and worker count.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct WaitQueue {
-    /// Classes that fit the selector.
+    /// The classes that match the queue's selector.
     pub(crate) classes: BTreeSet<u32>,
     pub(crate) waiters: BTreeSet<Place>,
 }
 
-/// What the indexes hold of a worker, but for its agent.
+/// The fields of a worker that determine its index entries, apart from its agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct IndexKeys {
     kind: StateKind,
@@ -121,14 +120,14 @@ pub(crate) struct IndexKeys {
     idle: Option<LogTime>,
     idle_checking: bool,
     frozen: Option<u64>,
-    /// `None` where there is nothing in it, as of most workers.
+    /// The keys of a failed or absent worker, or `None` for most workers.
     rare: Option<Box<RareKeys>>,
 }
 
-/// What the indexes hold of a worker that has failed or is away.
+/// The index keys that only failed or absent workers have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct RareKeys {
-    /// The probes and steps for which it went to Maintenance; none of a worker that is out of use for ever.
+    /// The probes and steps that sent the worker to Maintenance. Empty for a Retired worker.
     strikes: Strikes<Culprit>,
     failed_probe: Option<Arc<str>>,
     delayed_retry: Option<MaintenanceReason>,
@@ -174,7 +173,7 @@ impl IndexKeys {
     }
 }
 
-/// Whether a worker is in use, and nothing counts against it.
+/// Returns `true` if a worker is in service and has no recorded failures.
 fn is_plain(worker: &Worker) -> bool {
     let in_use = match worker.state.kind() {
         StateKind::Cleaning | StateKind::Available | StateKind::Busy => true,
@@ -198,7 +197,7 @@ impl RareKeys {
     }
 }
 
-/// When the worker's next step is due, if it has a deadline.
+/// Returns the time at which the worker's next step is due, if it has a deadline.
 pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
     match &worker.state {
         WorkerState::Cleaning(cleaning) => Some(cleaning.deadline),
@@ -214,7 +213,8 @@ pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
 }
 
 impl Index {
-    /// Moves the indexes from a worker's keys before to those after; `None` where there is no row.
+    /// Updates the indexes for a change in a worker's keys. `None` means that the worker does not exist before or after
+    /// the change.
     pub(crate) fn move_worker(&mut self, id: &WorkerId, before: Option<&IndexKeys>, after: Option<&IndexKeys>) {
         let admission = |keys: Option<&IndexKeys>| keys.is_some_and(|keys| keys.admission);
         match (admission(before), admission(after)) {
@@ -235,7 +235,7 @@ impl Index {
         }
     }
 
-    /// Lists a worker with its agent.
+    /// Adds a worker to its agent's list.
     pub(crate) fn list_worker(&mut self, agent: &AgentId, id: &WorkerId) {
         self.agent_workers.entry(agent.clone()).or_default().insert(id.clone());
     }
@@ -248,8 +248,8 @@ impl Index {
         }
     }
 
-    /// Takes in all workers, in the order of their ids, where there was none: what each index lists is gathered and ordered at once,
-    /// for to search the place of each worker in each would take a quarter of a start.
+    /// Fills the empty indexes from all workers, which must be sorted by ID. Each index is built in bulk, because
+    /// inserting workers one by one would take a quarter of the startup time.
     pub(crate) fn fill<'a>(&mut self, all: impl Iterator<Item = (&'a WorkerId, &'a Worker)>) -> Result<(), String> {
         let mut admissions = Vec::new();
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
@@ -296,7 +296,7 @@ impl Index {
         self.pools.get_mut(&id.0).expect("a job key has a pool").job_keys -= 1;
     }
 
-    /// Sets the pool's timer to its first idle check, where it may have one more.
+    /// Sets the pool's timer to its next idle check, or clears it if the pool has no room for another check.
     fn refresh_idle(&mut self, id: &PoolId) {
         let Some(pool) = self.pools.get_mut(id) else { return };
         let wanted = if pool.idle_room() > 0 { pool.idle.first().map(|(at, _)| *at) } else { None };
@@ -351,7 +351,7 @@ impl Index {
 }
 
 impl PoolIndex {
-    /// Takes a worker with these keys out.
+    /// Removes a worker with these keys from the pool's indexes.
     fn remove(&mut self, id: &WorkerId, keys: &IndexKeys) {
         self.counts[keys.kind as usize] -= 1;
         let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
@@ -412,7 +412,7 @@ impl PoolIndex {
         }
     }
 
-    /// Takes a worker with these keys in.
+    /// Adds a worker with these keys to the pool's indexes.
     fn add(&mut self, id: &WorkerId, keys: &IndexKeys) {
         let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
         class.members += 1;
@@ -426,7 +426,7 @@ impl PoolIndex {
         self.count(id, keys);
     }
 
-    /// Counts a worker with these keys in.
+    /// Adds a worker with these keys to the pool's counters and failure indexes.
     fn count(&mut self, id: &WorkerId, keys: &IndexKeys) {
         self.counts[keys.kind as usize] += 1;
         self.idle_checking += u64::from(keys.idle_checking);
@@ -454,18 +454,20 @@ impl PoolIndex {
         }
     }
 
-    /// How many more idle checks may run: 5 % of the workers that are not Retired, at least one, less those that run.
+    /// Returns the number of additional idle checks that may start. The total is limited to 5% of the workers that are
+    /// not Retired, but at least one.
     pub(crate) fn idle_room(&self) -> u64 {
         let most = (self.living() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
         most.saturating_sub(self.idle_checking)
     }
 
-    /// Workers that are not Retired.
+    /// Returns the number of workers that are not Retired.
     pub(crate) fn living(&self) -> u64 {
         self.counts.iter().sum::<u64>() - self.counts[StateKind::Retired as usize]
     }
 
-    /// How many workers went to Maintenance for this since then, to the slot.
+    /// Returns the number of workers that `culprit` sent to Maintenance since the start of the slot that contains
+    /// `from`.
     pub(crate) fn strikes_since(&self, culprit: &Culprit, from: LogTime) -> u64 {
         self.strikes.get(culprit).map_or(0, |slots| slots.range(slot(from)..).map(|(_, workers)| workers).sum())
     }
@@ -493,7 +495,7 @@ impl PoolIndex {
         }
     }
 
-    /// Workers of the classes that fit a queue, by state.
+    /// Returns the number of workers in each state that match a queue.
     pub(crate) fn fitting(&self, queue: &WaitQueue) -> [u64; 7] {
         let mut sums = [0; 7];
         for class in queue.classes.iter().filter_map(|number| self.classes.get(number)) {
@@ -502,21 +504,21 @@ impl PoolIndex {
         sums
     }
 
-    /// The first waiter of a queue, in whose turn free workers are kept for it. None where it wants more workers than are free,
-    /// in use or being cleaned: it would keep them from others, and wait in vain.
+    /// Returns the first waiter of a queue, for which free workers are reserved. Returns `None` if it wants more
+    /// workers than are free, leased or being cleaned, since reserving them would only block others.
     pub(crate) fn first_in_turn(&self, key: &QueueKey) -> Option<Place> {
         let queue = self.wait_queues.get(key)?;
         let count = u64::from(key.1);
         queue.waiters.first().copied().filter(|_| count == 1 || self.has_coming(queue, count))
     }
 
-    /// Whether each of a queue's waiters wants one worker more than are free, in use or being cleaned.
+    /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
     pub(crate) fn lacks_one(&self, key: &QueueKey) -> bool {
         let (queue, count) = (self.wait_queues.get(key), u64::from(key.1));
         queue.is_some_and(|queue| count > 1 && !self.has_coming(queue, count) && self.has_coming(queue, count - 1))
     }
 
-    /// Whether at least so many of the workers that fit a queue are free, in use or being cleaned.
+    /// Returns `true` if at least `count` of the workers that match a queue are free, leased or being cleaned.
     fn has_coming(&self, queue: &WaitQueue, count: u64) -> bool {
         let mut found = 0;
         queue.classes.iter().filter_map(|number| self.classes.get(number)).any(|class| {
@@ -525,7 +527,7 @@ impl PoolIndex {
         })
     }
 
-    /// The queues that wait for one worker by its name.
+    /// Returns the queues that wait for the worker with this name.
     pub(crate) fn named(&self, name: &Arc<str>) -> impl Iterator<Item = (&QueueKey, &WaitQueue)> {
         let first: QueueKey = ((Some(name.clone()), Arc::default()), 0);
         let name = name.clone();

@@ -1,6 +1,7 @@
-//! Jobs beyond their leases: what is remembered of one that has ended, and who was let into one without its lease.
+//! The history of ended jobs, and visits, which give an account access to a job without its lease.
 //!
-//! Never here: commands and output. They may have passwords in them, and stay on the worker's host.
+//! A job's commands and output are never stored in the registry. They may contain passwords, so they stay on the
+//! worker's host.
 
 use std::sync::Arc;
 
@@ -14,71 +15,72 @@ use crate::state::State;
 use crate::time::{LogTime, Millis, Moment};
 use crate::worker::Cause;
 
-/// The label of a worker that names its host.
+/// The worker label that holds the name of its host.
 pub const HOST_LABEL: &str = "host";
 
-/// The label that keeps the id of a job's acquire, once its holder has given it another.
+/// The job label that preserves the ID under which a job was acquired, once its holder has renamed it.
 pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 
-/// The label by which a holder tells how its job has ended, where the return tells only of the worker.
+/// The job label by which a holder reports the job's result when the return's outcome describes only the worker.
 pub const RESULT_LABEL: &str = "job-result";
 
-/// The status of a command whose reader has gone: 128 + SIGPIPE.
+/// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.
 const UNREAD: u8 = 141;
 
-/// A job that has ended. The row is written when its lease ends, and trimmed with the return that follows.
+/// The record of an ended job. It is written when the lease ends, and trimmed with the return that follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedJob {
-    /// Its id.
+    /// The job's ID.
     pub job: JobId,
-    /// Its worker.
+    /// The worker that ran the job.
     pub worker: WorkerId,
-    /// Its lease.
+    /// The epoch of the job's lease.
     pub epoch: Token,
-    /// How it ended.
+    /// The way in which the job ended.
     pub end: JobEnd,
-    /// Its status, where its holder told it.
+    /// The job's exit code, if its holder reported one.
     pub exit_code: Option<u8>,
-    /// Who asked for the worker.
+    /// The name of the client that held the lease.
     pub holder: Arc<str>,
-    /// Its labels.
+    /// The job's labels.
     pub labels: Arc<Labels>,
-    /// The agent that has its output.
+    /// The agent that stores the job's output.
     pub agent: AgentId,
-    /// The name of that agent's host.
+    /// The name of the host that ran the job.
     pub host: Option<Arc<str>>,
-    /// The entry whose events say why it got the worker.
+    /// The revision of the grant, whose events explain why the job got this worker.
     pub granted_in: Revision,
-    /// The leader's wall clock when it got the worker.
+    /// The leader's wall-clock time at the grant, in Unix milliseconds.
     pub began_wall_ms: u64,
-    /// And at its end.
+    /// The leader's wall-clock time at the end of the lease, in Unix milliseconds.
     pub ended_wall_ms: u64,
-    /// Log time between the two.
+    /// The duration of the lease in log time.
     pub took: Millis,
 }
 
-/// How a job ended.
+/// The way in which a job ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobEnd {
-    /// Its holder told of no failure.
+    /// The holder reported no failure.
     Succeeded,
-    /// Its holder told of one.
+    /// The holder reported a failure.
     Failed,
-    /// Somebody ended its lease.
+    /// The job was stopped, preempted or cancelled.
     Stopped {
-        /// Who.
+        /// The name of the actor that stopped the job.
         actor: Arc<str>,
-        /// Why.
+        /// The reason why the job was stopped.
         reason: Arc<str>,
     },
-    /// Its host was restarted, or did not answer.
+    /// The job's host restarted or stopped responding.
     Lost,
-    /// Its lease ran out.
+    /// The job's lease expired.
     Expired,
 }
 
 impl JobEnd {
-    /// Of a lease that nobody has stopped. `is_served`: the worker's agent has a session.
+    /// Determines how a job ended if no operator stopped it. `reported` is the holder's outcome and exit code, and
+    /// `has_session` says whether the worker's agent is connected.
     pub(crate) fn of(lease: &Lease, cause: Cause, told: (Option<JobOutcome>, Option<u8>), is_served: bool) -> Self {
         match lease.job_labels.get(RESULT_LABEL).filter(|_| cause == Cause::Returned).map(|result| &**result) {
             Some("failed") => return Self::Failed,
@@ -101,36 +103,36 @@ impl JobEnd {
     }
 }
 
-/// A job that can be stopped.
+/// A waiting or running job that can be stopped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LiveJob {
-    /// One that waits.
+    /// A job that is waiting for a worker.
     Waiting(WaiterId),
-    /// One that holds this worker under this epoch.
+    /// A job that holds this worker under this epoch.
     Running(WorkerId, Token),
 }
 
-/// Somebody who is let into a job without its lease.
+/// An account that is given access to a job without holding its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Visitor {
-    /// The job's lease, which may have ended.
+    /// The epoch of the job's lease, which may have ended.
     pub epoch: Token,
-    /// SHA-256 of what the visitor presents to the agent.
+    /// The SHA-256 hash of the secret that the visitor presents to the agent.
     pub secret: SecretHash,
-    /// The visit ends with this account.
+    /// The visitor's account. The visit ends if the account is removed or expires.
     pub account: AccountId,
-    /// Who it is, for people.
+    /// The visitor's name, for display only.
     pub actor: Arc<str>,
-    /// May run commands; else only read.
+    /// Whether the visitor may run commands, rather than only read.
     pub enters: bool,
 }
 
-/// A visit. It stays on record after its end, until newer ones of the same worker need its place.
+/// The record of a visit to a job. It is kept after the visit ends, until newer visits to the same worker displace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Visit {
-    /// Who, and for what.
+    /// The visitor and the kind of access granted.
     pub visitor: Visitor,
-    /// When it began.
+    /// The moment at which the visit began.
     pub began: Moment,
 }
 
@@ -141,18 +143,19 @@ impl Visit {
 }
 
 impl State {
-    /// The id by which the holder of a lease and its agent know the job: that of the acquire.
+    /// Returns the job ID under which a lease was acquired, by which its holder and agent still identify the job.
     pub fn acquired_as(&self, lease: &Lease) -> JobId {
         let first = lease.job_labels.get(ACQUIRED_AS_LABEL).filter(|_| self.feature_level() >= limits::JOBS_LEVEL);
         first.map_or_else(|| lease.job.clone(), |first| JobId(first.clone()))
     }
 
-    /// The visits that a worker remembers, the oldest first.
+    /// Returns the recorded visits to a worker, oldest first.
     pub fn visits(&self, worker: &WorkerId) -> &[Visit] {
         self.visits.get(worker).map_or(&[], Vec::as_slice)
     }
 
-    /// The visit with this secret, if it lasts. An account that was made anew under the same name is another one.
+    /// Returns the visit with this secret if it is still valid. A visit does not carry over to an account that was
+    /// recreated under the same name.
     pub fn visit(&self, (worker, epoch): (&WorkerId, Token), secret: &SecretHash, now: LogTime) -> Option<&Visit> {
         let is_meant = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
         let visit = self.visits(worker).iter().find(is_meant)?;

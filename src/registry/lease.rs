@@ -1,11 +1,13 @@
-//! A lease: who holds a worker, until when, under which fencing token.
+//! Leases, which record who holds a worker, until when and under which fencing token.
 //!
-//! Invariants
-//! * `deadline` is what was granted: never above `ends_by`, and raised no further than a drain's deadline. The holder acts on
-//!   it, so a drain never ends the lease before it, unless the operator ends it at once. That does not change
-//!   `deadline` either: [`Worker::lease_ends_at`](crate::worker::Worker::lease_ends_at) is the end. So a drain that is taken
-//!   back, or given more time, leaves no mark on the lease.
-//! * The secret itself is never here: only its SHA-256.
+//! # Invariants
+//!
+//! * `deadline` is the deadline promised to the holder. It never exceeds `ends_by`, and is never extended past a
+//!   drain's deadline.
+//! * A drain ends a lease before `deadline` only if the operator asks to end it immediately. Even then `deadline` is
+//!   unchanged, and [`Worker::lease_ends_at`](crate::worker::Worker::lease_ends_at) gives the actual end. A cancelled
+//!   or extended drain therefore leaves no trace on the lease.
+//! * Only the SHA-256 hash of the lease secret is stored.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,66 +18,68 @@ use crate::id::{JobId, RequestId, SecretHash, Token};
 use crate::selector::Labels;
 use crate::time::{LogTime, Millis, Moment};
 
-/// The data of Busy.
+/// The lease of a Busy worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The fencing token.
+    /// The lease's fencing token.
     pub epoch: Token,
-    /// The holder's work.
+    /// The job that uses the worker.
     pub job: JobId,
-    /// Labels of the job, for people and lists.
+    /// The job's labels.
     pub job_labels: Arc<Labels>,
-    /// Who asked for it.
+    /// The name of the client that holds the lease.
     pub holder: Arc<str>,
-    /// SHA-256 of the lease secret.
+    /// The SHA-256 hash of the lease secret.
     pub secret: SecretHash,
-    /// The request that it answers, if it had an id.
+    /// The ID of the acquire that was granted this lease, if it had one.
     pub request: Option<RequestId>,
-    /// When it began.
+    /// The moment at which the lease was granted.
     pub granted: Moment,
-    /// Until when it was granted: it ends here unless renewed, or ended earlier by a drain at once.
+    /// The time at which the lease expires unless it is renewed. An immediate drain may end it earlier.
     pub deadline: LogTime,
-    /// What a renewal grants.
+    /// The time to live that each renewal grants.
     pub ttl: Millis,
-    /// `lease.max`: no renewal passes it.
+    /// The time past which the lease cannot be renewed, set by `lease.max`.
     pub ends_by: LogTime,
-    /// False while a waiter's grant has not been renewed once.
+    /// Whether the holder has claimed the lease. A lease granted to a waiter is unclaimed until its first renewal.
     pub claimed: bool,
-    /// When it was last renewed.
+    /// The time of the last renewal, if any.
     pub renewed_at: Option<LogTime>,
-    /// Its job is lost; it can only be returned.
+    /// Whether the lease's job was lost. An interrupted lease can be returned but not renewed.
     pub interrupted: bool,
-    /// Its worker is on probation after a retry: holders that can choose give it a job that may fail.
+    /// Whether the worker is on probation after a retry. A holder that has a choice should give it a job that can
+    /// tolerate a failure.
     pub probation: bool,
 }
 
-/// How the holder judges the worker it returns.
+/// The outcome that a holder reports when it returns a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum JobOutcome {
     /// The job succeeded.
     Success,
-    /// The job failed; the worker is not to blame.
+    /// The job failed through no fault of the worker.
     Failure,
     /// The worker itself is broken.
     Broken,
-    /// The worker must not be used again, whatever became of the job.
+    /// The worker must not be used again, regardless of the job's result.
     DoNotReuse,
     /// The holder started nothing, so the lease counts neither for nor against the worker. Requires
     /// [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL).
     NotStarted,
 }
 
-/// What a job, or its holder, says of its worker beyond how the job ended. The later outweighs the earlier.
+/// A statement by a job or its holder that the worker is unfit for further use. Later variants take precedence over
+/// earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Declaration {
-    /// It must not be used again: cleaned, then Retired(DoNotReuse).
+    /// The worker must not be used again. It is cleaned and then retired with the reason `DoNotReuse`.
     DoNotReuse,
-    /// It is broken: to Maintenance(DeclaredBroken), where it waits for an operator.
+    /// The worker is broken. It goes to Maintenance with the reason `DeclaredBroken` and waits for an operator.
     Broken,
 }
 
 impl JobOutcome {
-    /// What the outcome declares of the worker.
+    /// Returns the declaration about the worker that this outcome implies, if any.
     pub const fn declares(self) -> Option<Declaration> {
         match self {
             Self::Success | Self::Failure | Self::NotStarted => None,
@@ -84,7 +88,7 @@ impl JobOutcome {
         }
     }
 
-    /// The outcome when this is declared too.
+    /// Combines this outcome with another declaration, keeping the stronger of the two.
     #[must_use]
     pub fn and(self, declared: Option<Declaration>) -> Self {
         match self.declares().max(declared) {
@@ -101,16 +105,16 @@ impl fmt::Display for Declaration {
     }
 }
 
-/// One lease in a batch of renewals.
+/// A request to renew one lease, as part of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewal {
-    /// The worker held.
+    /// The leased worker.
     pub worker: crate::id::WorkerId,
-    /// The epoch held.
+    /// The epoch of the lease.
     pub epoch: Token,
-    /// SHA-256 of the secret presented.
+    /// The SHA-256 hash of the lease secret that the caller presented.
     pub secret: SecretHash,
-    /// Asks for another TTL from now on, within the pool's bounds.
+    /// A new time to live for this and later renewals, limited by the pool's bounds.
     pub ttl: Option<Millis>,
 }
 

@@ -1,22 +1,24 @@
-//! The pool registry: the pure, deterministic, synchronous domain of Remuda.
+//! The registry, Remuda's deterministic state machine of pools, workers and leases.
 //!
-//! A pool lends workers to jobs. Everything that may change is a [`Command`]; commands travel in a [`Frame`], one
-//! frame per log entry, and [`apply()`] changes a [`State`] by one frame. It answers each command with an [`Outcome`] or a
-//! [`Refusal`] and says what happened as [`Event`]s. What the clock demands is computed by [`due()`]. Entries with Raft's own
-//! membership go through [`apply_membership()`], and [`renew()`] begins a new cluster with the state of one that is gone; nothing
-//! else changes a state.
+//! A pool leases workers to jobs. Every write is a [`Command`], and each log entry carries a [`Frame`] of commands.
+//! [`apply()`] applies one frame to a [`State`], answers each command with an [`Outcome`] or a [`Refusal`], and emits
+//! [`Event`]s. [`due()`] computes the commands whose deadlines have passed. Only two other functions change a state:
+//! [`apply_membership()`] applies Raft's membership entries, and [`renew()`] starts a new cluster from the state of a
+//! lost one.
 //!
 //! ```text
-//!   Frame ──apply──> State ──take_changes──> rows for the durable copy
-//!             │        └──due──> Vec<Command>   (the leader proposes them; apply judges them again)
+//!   Frame ──apply──> State ──take_changes──> rows for durable storage
+//!             │        └──due──> Vec<Command>   (the leader proposes them; apply validates them again)
 //!             └──> results for the callers, events for the watchers
 //! ```
 //!
-//! Invariants
-//! * The same frames at the same revisions give the same state, digest, results and events, on every machine.
-//! * A refused command leaves every table as it was.
+//! This crate must not use clocks, randomness, IO or async code, and no decision may depend on hash order or floating
+//! point.
 //!
-//! Never here: a clock, randomness, IO, async, an order that depends on hashing, floats in decisions.
+//! # Invariants
+//!
+//! * The same frames at the same revisions produce the same state, digest, results and events on every machine.
+//! * A refused command leaves every table unchanged.
 
 pub mod account;
 pub mod agent;

@@ -1,122 +1,132 @@
-//! Every bound of the registry, each with its reason.
+//! The cluster-wide limits and feature levels of the registry, with the reason for each.
 //!
-//! A bound that a pool may choose within is in [`crate::pool`]; these hold for the whole group.
+//! The ranges for per-pool settings are in [`crate::pool`].
 
 use crate::time::Millis;
 
-/// Commands in one frame: an entry must stay small enough to replicate within a tick.
+/// The maximum number of commands in one frame, which keeps an entry small enough to replicate within a tick.
 pub const FRAME_COMMANDS_MAX: usize = 256;
-/// Commands that one call of `due` returns: one frame's worth.
+/// The maximum number of commands that one call of `due` returns, which fills one frame.
 pub const DUE_MAX: usize = FRAME_COMMANDS_MAX;
-/// Workers granted to waiters in one entry: bounds one that frees many at once; `grants_pending` says that there are more.
+/// The maximum number of workers granted to waiters in one entry. This bounds an entry that frees many workers;
+/// `grants_pending` marks the rest.
 pub const GRANTS_PER_ENTRY_MAX: usize = 256;
-/// Classes (distinct label sets) in a pool: a new selector is matched against every class once.
+/// The maximum number of classes (distinct label sets) in a pool. Each new selector is matched against every class.
 pub const CLASSES_PER_POOL_MAX: usize = 1_000;
-/// Distinct selectors with waiters in a pool: a freed worker asks each one that matches its class.
+/// The maximum number of distinct selectors with waiters in a pool. A freed worker is offered to each one that matches
+/// its class.
 pub const WAITING_SELECTORS_PER_POOL_MAX: usize = 1_000;
-/// Selectors of a pool whose matching classes are remembered: above that all are forgotten, and asked again.
+/// The maximum number of selectors per pool whose matching classes are cached. The cache is cleared when it overflows.
 pub const SELECTOR_CACHE_MAX: usize = 4_096;
-/// Requirements in one selector: each is evaluated against each class once.
+/// The maximum number of requirements in a selector. Each is evaluated against every class.
 pub const SELECTOR_REQUIREMENTS_MAX: usize = 64;
-/// Workers of one agent: an entry that opens or ends its session touches each of them.
+/// The maximum number of workers per agent. An entry that opens or ends a session updates each of them.
 pub const WORKERS_PER_AGENT_MAX: usize = 1_024;
-/// Labels of a worker, and its annotations: they travel in every answer.
+/// The maximum number of labels on a worker, and separately of annotations. They are included in every response about
+/// the worker.
 pub const LABELS_MAX: usize = 64;
-/// Steps in a cleaning plan.
+/// The maximum number of steps in a cleaning plan.
 pub const PLAN_STEPS_MAX: usize = 64;
-/// Entries of a receipt, of each kind: every step or probe of a plan, and as many that this version does not know.
+/// The maximum number of steps, and separately of checks, in a receipt. It allows a full plan plus as many entries
+/// unknown to this version.
 pub const RECEIPT_ENTRIES_MAX: usize = 2 * PLAN_STEPS_MAX;
-/// Bytes of evidence kept with a step, a check or a reason: enough for a human, too little to fill a disk.
+/// The maximum size in bytes of the evidence for a step, check or reason. It is enough for diagnosis but cannot fill a
+/// disk.
 pub const EVIDENCE_BYTES_MAX: usize = 4_096;
-/// Bytes of free text in an operator's reason.
+/// The maximum length in bytes of an operator's reason.
 pub const REASON_BYTES_MAX: usize = 1_024;
-/// Longest time for which an acquire may wait: a night's queue.
+/// The longest time that an acquire may wait, which allows for an overnight queue.
 pub const WAIT_MAX: Millis = Millis::hours(24);
-/// The same below [`LONG_WAIT_LEVEL`].
+/// The longest time that an acquire may wait below [`LONG_WAIT_LEVEL`].
 pub const SHORT_WAIT_MAX: Millis = Millis::hours(1);
-/// From this feature level on an acquire may wait for longer than an hour.
+/// The feature level that lets an acquire wait for longer than an hour.
 pub const LONG_WAIT_LEVEL: u32 = 2;
-/// From this feature level on an acquire may want several workers at once.
+/// The feature level that lets an acquire request several workers at once.
 pub const COUNT_LEVEL: u32 = 2;
-/// Workers that one acquire may want: a quarter of what an entry may grant.
+/// The maximum number of workers in one acquire, which is a quarter of what an entry may grant.
 pub const COUNT_MAX: u32 = 64;
-/// Default window in which a request may be retried.
+/// The default time window in which a request may be retried.
 pub const REQUEST_WINDOW: Millis = Millis::secs(60);
-/// Longest window: outcome rows must not live for ever.
+/// The longest retry window of a request, which bounds how long its outcome is stored.
 pub const REQUEST_WINDOW_MAX: Millis = Millis::mins(10);
-/// How much older than the leader's a client's idea of log time may be.
+/// The maximum amount by which a client's estimate of log time may lag behind the leader's.
 pub const REQUEST_TIME_AGE_MAX: Millis = Millis::secs(30);
-/// How long a request id that waited lives after its waiter or unclaimed grant is gone.
+/// How long an acquire's outcome is kept after its waiter has ended or its grant is no longer unclaimed.
 pub const REQUEST_LINGER: Millis = Millis::secs(60);
-/// Unanswered outcome rows of one client library.
+/// The maximum number of unacknowledged outcomes stored for one client library instance.
 pub const OUTCOMES_PER_CLIENT_MAX: usize = 4_096;
-/// Outcome rows in all: 64 bytes each.
+/// The maximum number of stored outcomes in the cluster. Each takes 64 bytes.
 pub const OUTCOMES_MAX: usize = if cfg!(test) { 5_000 } else { 1_000_000 };
-/// Hold-back of timed commands after an election or a gap in quorum acknowledgement.
+/// The grace period for which timed commands are postponed after an election or a loss of quorum.
 pub const GRACE: Millis = Millis::secs(5);
-/// No timed command is held back longer than this past its deadline: graces must not stack for ever.
+/// The longest that a timed command is postponed past its deadline, so that repeated grace periods cannot delay it
+/// forever.
 pub const GRACE_PAST_DEADLINE_MAX: Millis = Millis::secs(15);
-/// An interrupted holder has at most this long to return its worker.
+/// The maximum time that a holder has to return its worker after the job was lost.
 pub const INTERRUPTED_DEADLINE_MAX: Millis = Millis::secs(60);
-/// The replacement of a run (by a new session) that counts as a failed attempt.
+/// The number of times that new sessions may replace a cleaning run before it counts as a failed attempt.
 pub const REPLACEMENTS_MAX: u32 = 10;
-/// Priority points that waiting adds: one per this long, up to the pool's cap.
+/// The wait time after which a waiter gains one priority point, up to the pool's cap.
 pub const PRIORITY_RISE_EVERY: Millis = Millis::secs(30);
-/// Share of a pool that idle checks may hold at once, in permille; at least one worker.
+/// The share of a pool's workers that may be in idle checks at once, in permille. At least one worker always may.
 pub const IDLE_CHECK_PERMILLE_MAX: usize = 50;
-/// Rows that one trim removes.
+/// The number of rows that one `Trim` command removes.
 pub const TRIM_ROWS_MAX: usize = 1_024;
-/// Rows that all trims of one entry remove: some milliseconds of apply, during which no call is answered.
+/// The number of rows that all trims in one entry may remove. This takes a few milliseconds, during which no call is
+/// answered.
 pub const TRIM_ROWS_PER_ENTRY_MAX: usize = 8 * TRIM_ROWS_MAX;
-// Retention of what belongs to the whole group is no setting. Trimming is a decision of apply, so every replica must
-// trim alike: a value from a replica's own file would make their states differ. And it bounds memory (keys and hashes of
-// these rows are kept there) and the time to load a state, which no pool's owner should be able to raise for all others.
-// To keep events for longer, watch them: a watcher that resumes within the hour misses none. What belongs to a pool
-// (Lost, Retired, held workers) has settings in the pool, which are in the log.
-/// Age at which events are trimmed: an hour bridges any restart of a watcher.
+// The cluster-wide retention limits are deliberately not configurable. Trimming happens in `apply`, so a value from a
+// replica's own configuration would make the states diverge. These limits also bound memory use, since the rows' keys
+// and hashes stay in memory, and the time to load a state. No pool's owner should be able to raise those for everyone.
+// To keep events for longer, watch them: a watcher that resumes within the hour misses none. The retention of a pool's
+// Lost, Retired and held workers is a pool setting, which is replicated through the log.
+/// The age at which events are trimmed. An hour is long enough for a watcher to restart.
 pub const EVENTS_AGE_MAX: Millis = Millis::hours(1);
-/// Events kept at most: memory keeps a sum per revision, the disk all of it.
+/// The maximum number of stored events. Memory holds one hash per revision, and the disk holds the events.
 pub const EVENTS_MAX: usize = 1_000_000;
-/// Events above the bound before they are trimmed, so that one entry removes many.
+/// The number of events above the maximum at which trimming starts, so that each trim removes many.
 pub const EVENTS_SLACK: usize = EVENTS_MAX / 100;
-/// Age at which ended returns are trimmed: last night's can be looked at in the morning.
+/// The age at which ended returns are trimmed. It lets operators inspect last night's returns in the morning.
 pub const RETURNS_AGE_MAX: Millis = Millis::hours(24);
-/// Ended returns kept at most, with their runs and receipts; failed ones go last.
+/// The maximum number of stored ended returns, with their runs and receipts. Failed returns are trimmed last.
 pub const RETURNS_MAX: usize = if cfg!(test) { 400 } else { 100_000 };
-/// Jobs that did not succeed are kept longer than those that did, up to this many. Further ones go first, so that a flood of failures
-/// leaves room for others.
+/// The number of unsuccessful jobs that are kept in preference to successful ones. Any excess is trimmed first, so that
+/// a flood of failures leaves room for other jobs.
 pub const FAILED_JOBS_KEPT: usize = RETURNS_MAX / 2;
-/// Ended returns above the bound before they are trimmed.
+/// The number of ended returns above the maximum at which trimming starts.
 pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;
-/// Job keys of a pool that something counts against. Each took a worker that a job left dirty, so that many are an attack;
-/// further keys are not counted until some are forgotten, and memory stays bounded.
+/// The maximum number of job keys with strikes in a pool, which bounds memory use. Each key stands for a dirty worker,
+/// so reaching the limit suggests an attack. Further keys are not counted until some expire.
 pub const JOB_KEYS_PER_POOL_MAX: u64 = if cfg!(test) { 5 } else { 10_000 };
-/// Revisions between digest marks.
+/// The number of revisions between digest marks.
 pub const DIGEST_MARK_REVISIONS: u64 = 10_000;
-/// Log time between digest marks.
+/// The log time between digest marks.
 pub const DIGEST_MARK_EVERY: Millis = Millis::mins(10);
-/// Digest marks whose reports are kept.
+/// The number of digest marks whose reports are kept.
 pub const DIGEST_MARKS_MAX: usize = 16;
-/// The token counter starts at `unix_ms * 2^20`: no restore or second bootstrap can draw an old token again.
+/// The token counter starts at `unix_ms << TOKENS_PER_MILLISECOND_BITS`, so that a restore or a second bootstrap never
+/// reissues an old token.
 pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
-/// The feature level of a new group. It never changes: the first entry of a log must give the same state in every release.
+/// The feature level of a newly bootstrapped cluster. It must never change, because a log's first entry must produce
+/// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
-/// The highest feature level that this build knows.
+/// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = 4;
-/// From this feature level on the voters of the newest membership compare their digests, below it those of the bootstrap
-/// command: release 0.1.0 does not look at memberships.
+/// The feature level from which the voters of the latest membership compare digests. Below it, the voters of the
+/// bootstrap command do, because release 0.1.0 ignores membership entries.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
-/// From this feature level on operators' orders can name the lease that they mean: release 0.1.0 cannot read such a command.
+/// The feature level that lets an operator action be conditional on a lease. Release 0.1.0 cannot decode such a
+/// command.
 pub const LEASE_ORDERS_LEVEL: u32 = 2;
-/// From this feature level on there are accounts.
+/// The feature level that introduces accounts.
 pub const ACCOUNTS_LEVEL: u32 = 2;
-/// From this feature level on pools have caches and choose warm workers, and the jobs of accounts have a team.
+/// The feature level that introduces caches, the preference for workers with a job's cache, and teams for accounts.
 pub const CACHES_LEVEL: u32 = 3;
-/// From this feature level on pools have fresh roots.
+/// The feature level that introduces fresh roots.
 pub const ROOTS_LEVEL: u32 = 3;
-/// From this feature level on ended jobs are remembered, and jobs can be stopped and visited.
+/// The feature level that introduces the job history, and stopping and visiting jobs.
 pub const JOBS_LEVEL: u32 = 3;
-/// From this feature level on pools have `share_by`, `make_way` and limits, and what teams have had is counted.
+/// The feature level that introduces `share_by`, `make_way`, limits and per-team usage.
 pub const SHARING_LEVEL: u32 = 3;
 /// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by itself, job keys
 /// belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
@@ -125,57 +135,64 @@ pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);
-/// Limits of a pool: each grant and each end of a lease is counted in all that apply.
+/// The maximum number of sharing limits in a pool. Each grant and each lease end updates every limit that applies.
 pub const LIMITS_PER_POOL_MAX: usize = 16;
-/// Teams of a pool whose use is counted by name.
+/// The maximum number of teams per pool whose usage is tracked individually.
 pub const TEAMS_PER_POOL_MAX: usize = 2_000;
-/// How long a job waits before another is asked to make way for it: in a busy pool some job ends sooner, and no work is lost.
+/// How long a job waits before another job is preempted for it. In a busy pool some job usually ends sooner, so no work
+/// is lost.
 pub const MAKE_WAY_AFTER: Millis = Millis::secs(30);
-/// Waiters for which one command asks jobs to make way.
+/// The maximum number of waiters for which one command preempts jobs.
 pub const ASKERS_PER_COMMAND_MAX: u32 = 64;
-/// Bytes of a label's key, with its prefix.
+/// The maximum length in bytes of a label key, including its prefix.
 pub const LABEL_KEY_BYTES_MAX: usize = 317;
-/// How long a visit lasts.
+/// How long a visit to a job stays valid.
 pub const VISIT: Millis = Millis::hours(1);
-/// Visits that a worker remembers, ended ones included: they are one row, which is written with each.
+/// The maximum number of visits stored per worker, including ended ones. They share one row, which each visit rewrites.
 pub const VISITS_PER_WORKER_MAX: usize = if cfg!(test) { 3 } else { 64 };
-/// Workers of a pool that are checked again in the entry that changes its fresh root. Others get it with their next job.
+/// The maximum number of workers rechecked by the entry that changes a pool's fresh root. The others get the new root
+/// with their next job.
 pub const ROOT_RECHECKS_MAX: usize = 10_000;
-/// Caches that a worker remembers: more than most disks hold.
+/// The number of caches tracked per worker, which is more than most disks can hold.
 pub const WARM_CACHES_MAX: usize = 4;
-/// Free workers with its cache that an acquire tries its selector on.
+/// The maximum number of free workers with a job's cache that an acquire tests against its selector.
 pub const WARM_WORKERS_MAX: usize = 64;
-/// Accounts of agents: one for each host, and for those that were there within [`AGENT_ACCOUNT_KEPT`].
+/// The maximum number of agent accounts: one for each current host and each host seen within [`AGENT_ACCOUNT_KEPT`].
 pub const ACCOUNTS_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
-/// Room above that for all other accounts: hosts that join must not keep an operator from making one.
+/// The capacity above [`ACCOUNTS_MAX`] that is reserved for other accounts, so that joining hosts cannot stop an
+/// operator from creating one.
 pub const ACCOUNTS_RESERVED: usize = 1_000;
-/// Pools, or beginnings of their names, that one account may list.
+/// The maximum number of pool names or prefixes in an account's scope.
 pub const ACCOUNT_POOLS_MAX: usize = 64;
-/// An agent's account outlives its last session and worker by this: a machine that was off for a while needs no new one.
+/// How long an agent's account is kept after its last session and worker are gone, so that a machine that was off for a
+/// while need not join again.
 pub const AGENT_ACCOUNT_KEPT: Millis = Millis::hours(30 * 24);
-/// Waiters of a pool: a queue that long is an outage, and each costs memory on every replica.
+/// The maximum number of waiters in a pool. Each uses memory on every replica, and a longer queue indicates an outage.
 pub const WAITERS_PER_POOL_MAX: u64 = 100_000;
-/// Waiters and Retired rows of deleted pools that one entry ends: its work and its events stay bounded.
+/// The maximum number of waiters and rows of deleted pools that one entry removes, which bounds its work and its
+/// events.
 pub const POOL_ENDINGS_PER_ENTRY_MAX: usize = 1_024;
-/// Bytes of a pool's or a worker's name.
+/// The maximum length in bytes of a pool or worker name.
 pub const NAME_BYTES_MAX: usize = 63;
-/// Bytes of any other id: jobs, agents, requests, holders.
+/// The maximum length in bytes of other IDs, such as those of jobs, agents, requests and holders.
 pub const ID_BYTES_MAX: usize = 256;
-/// Rows and events are trimmed this long after they may be, so that one entry removes many.
+/// How long trimming is delayed after rows expire, so that each trim removes many.
 pub const TRIM_SLACK: Millis = Millis::secs(10);
 
-// What a restored cluster begins with lies above everything that the cluster before can have handed out since the backup, by as
-// much for each millisecond, and by a constant for clocks that differ. So it does when one backup is restored twice.
-/// Tokens above the backup's, beside `2^20` for each millisecond ([`TOKENS_PER_MILLISECOND_BITS`]).
+// A restored cluster's counters start above anything that the old cluster can have issued since the backup. Each is
+// raised by an amount per elapsed millisecond, plus a constant that allows for clock skew. This also holds when the
+// same backup is restored twice.
+/// The constant by which a restore raises the token counter, in addition to `2^20` per elapsed millisecond
+/// ([`TOKENS_PER_MILLISECOND_BITS`]).
 pub const RESTORED_TOKENS: u64 = 1 << 40;
-/// Revisions above the backup's.
+/// The constant by which a restore raises the revision.
 pub const RESTORED_REVISIONS: u64 = 1 << 32;
-/// And for each millisecond since: more than any log grows by.
+/// The amount by which a restore raises the revision per elapsed millisecond, which exceeds the growth rate of any log.
 pub const REVISIONS_PER_MILLISECOND: u64 = 1 << 6;
-/// Terms above the backup's, beside one for each millisecond.
+/// The constant by which a restore raises the term, in addition to one per elapsed millisecond.
 pub const RESTORED_TERMS: u64 = 1 << 20;
-/// Log time above the backup's, beside the time since: more than [`REQUEST_WINDOW_MAX`], so that every request from before is too
-/// old and none is done twice.
+/// The constant by which a restore advances log time, in addition to the elapsed time. It exceeds
+/// [`REQUEST_WINDOW_MAX`], so every earlier request is too old to execute again.
 pub const RESTORED_TIME: Millis = Millis::mins(15);
-/// A lease from before a restore waits at least this long for the word of its worker's agent.
+/// The minimum time for which a lease from before a restore waits for its agent to confirm it.
 pub const INHERITED_LEASE_MIN: Millis = Millis::mins(10);

@@ -1,17 +1,19 @@
-//! The lineage of a cluster that was restored: what tells the leases and etags of the cluster before from its own.
+//! The lineage of a restored cluster, which distinguishes its own leases and etags from those of the cluster that it
+//! was restored from.
 //!
-//! A new cluster has none. [`renew`](crate::renew) writes the row, and nothing changes it until the next restore.
+//! A cluster that was never restored has no lineage. [`renew`](crate::renew) writes the row, and it stays unchanged
+//! until the next restore.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Revision, Token};
 
-/// Where a restored cluster begins.
+/// The token and revision at which a restored cluster begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The first token that the cluster may draw. Lower ones are of the cluster before.
+    /// The first token that this cluster may issue. Lower tokens belong to the previous cluster.
     pub first_token: Token,
-    /// The cluster's own entries come after this revision. Etags begin with it: they count changes, of which no cluster has had
-    /// more than that.
+    /// The revision after which this cluster's own entries begin. Etags start at this value, since they count changes
+    /// and no earlier cluster can have made that many.
     pub begins_after: Revision,
 }

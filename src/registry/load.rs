@@ -1,9 +1,10 @@
-//! Loading a state from the rows of its durable copy.
+//! Loads a state from the rows in durable storage.
 //!
-//! Hot rows are decoded into their tables, cold rows are hardly more than hashed; then the indexes are computed anew. The digest
-//! is that of the bytes that were read, so damage to any of them shows in it.
+//! Hot rows are decoded into their in-memory tables, while cold rows contribute little more than their hashes. The
+//! indexes are then rebuilt. The digest is computed from the bytes that were read, so it reveals any corruption.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * Loading the rows of a state gives a state with the same digest.
 
 use serde::Serialize;
@@ -24,17 +25,18 @@ use crate::worker::Worker;
 /// A row's key and value.
 type Row<'a> = (&'a [u8], &'a [u8]);
 
-/// A state that is being loaded, row by row.
+/// Builds a state incrementally from stored rows.
 #[derive(Debug, Default)]
 pub struct StateLoader {
     state: State,
 }
 
 impl StateLoader {
-    /// Takes in a row. They must come in the order of their keys, each once.
+    /// Loads one row. Rows must be supplied in key order, each exactly once.
     ///
     /// # Errors
-    /// What is wrong with the row. A run that does not follow its return is refused; else the order decides nothing.
+    /// Returns an error if the row is malformed or belongs to an unknown table. The only ordering error detected is a
+    /// run that does not follow its return.
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let tag = *key.first().ok_or(LoadError::UnknownTable(None))?;
         let taken = match self.state.cold.load(key, value, &self.state.workers) {
@@ -46,10 +48,10 @@ impl StateLoader {
         Ok(())
     }
 
-    /// The state, once every row of every table was taken in.
+    /// Finishes loading and returns the state. All rows of all tables must have been supplied.
     ///
     /// # Errors
-    /// Where the rows are not those of one state, or those of a later release's.
+    /// Returns an error if the rows are inconsistent or were written by a later release.
     pub fn done(self) -> Result<State, LoadError> {
         let mut state = self.state;
         state.loaded().map_err(LoadError::Inconsistent)?;
@@ -63,7 +65,8 @@ impl StateLoader {
         Ok(state)
     }
 
-    /// A row of a hot table, and how it moves the digest; `None` where there is no such table.
+    /// Loads a row of an in-memory table and returns its contribution to the digest. Returns `None` if the table is
+    /// unknown.
     fn hot(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
         let (row, mut parts) = ((key, value), KeyParts(&key[1..]));
@@ -128,8 +131,8 @@ impl StateLoader {
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
-    /// Workers share the names of their pools and agents, whose rows come before theirs, and each has its own once: else a loaded
-    /// state would take a quarter more.
+    /// Loads a worker, sharing the strings of its own name, its pool and its agent, whose rows are loaded earlier.
+    /// Without sharing, a loaded state would use a quarter more memory.
     fn worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {
@@ -149,10 +152,10 @@ impl StateLoader {
 }
 
 impl State {
-    /// The state of these rows: every row of every table of the durable copy, each once, in the order of their keys.
+    /// Loads a state from all rows in durable storage, which must be supplied in key order, each exactly once.
     ///
     /// # Errors
-    /// As [`StateLoader::row`] and [`StateLoader::done`].
+    /// Returns the errors of [`StateLoader::row`] and [`StateLoader::done`].
     pub fn load(rows: impl Iterator<Item = (Box<[u8]>, Box<[u8]>)>) -> Result<Self, LoadError> {
         let mut loading = StateLoader::default();
         for (key, value) in rows {
@@ -161,7 +164,7 @@ impl State {
         loading.done()
     }
 
-    /// Orders the tables that were taken in.
+    /// Sorts the loaded tables and builds their lookup structures.
     fn loaded(&mut self) -> Result<(), String> {
         each_table!(self, loaded());
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
@@ -171,7 +174,7 @@ impl State {
         self.outcomes.loaded(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })
     }
 
-    /// The indexes of the tables, built anew.
+    /// Rebuilds the indexes from the tables.
     pub(crate) fn build_index(&self) -> Result<Index, String> {
         let mut index = Index::default();
         for (id, pool) in self.pools.iter() {
@@ -229,13 +232,13 @@ impl State {
         Ok(index)
     }
 
-    /// The sum of all rows' hashes, computed anew.
+    /// Recomputes the sum of all row hashes from scratch.
     pub(crate) fn sum_anew(&self) -> u128 {
         let others = [self.outcomes.sum(), self.cold.sum(&self.workers)];
         each_table!(self, sum()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }
 
-    /// The agent of a live session.
+    /// Returns the agent of a live session.
     pub(crate) fn agent_of(&self, session: SessionId) -> Option<&AgentId> {
         self.index.sessions.get(&session)
     }

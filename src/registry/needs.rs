@@ -1,12 +1,12 @@
-//! What needs a person: what does not pass by itself, found from the indexes, pool by pool.
+//! Finds the problems in a pool that need an operator's attention because they will not resolve on their own.
 //!
-//! A worker that is tried again by itself needs nobody, nor does one that an operator has put aside today. What is put aside
-//! for longer may have been forgotten.
+//! A worker that is retried automatically needs no attention, and neither does one that an operator recently took out
+//! of service. After a day, such a worker may have been forgotten. The CLI and the console turn these results into
+//! text.
 //!
-//! Invariants
-//! * The work for a pool grows with its waiting selectors, sets of labels, agents and job keys, not with its workers.
+//! # Invariants
 //!
-//! Never here: words for people; the command line and the console have them.
+//! * The work per pool grows with its waiting selectors, label sets, agents and job keys, but not with its workers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::time::{LogTime, Millis};
 use crate::waiter::WaitKey;
 use crate::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
 
-/// An order to put a worker aside is asked about after this long.
+/// How long a worker may stay out of service by operator action before it is reported as possibly forgotten.
 const FORGOTTEN_AFTER: Millis = Millis::hours(24);
-/// Needs of one kind in one pool.
+/// The maximum number of problems of one kind that are listed for a pool.
 const LISTED_MAX: usize = 100;
 
-/// Why a worker does not come back by itself.
+/// The reason why a worker will not return to service on its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Absence {
-    /// Its agent is silent.
+    /// The worker's agent is silent.
     Silent(AgentId),
-    /// It is in Maintenance and not tried again.
+    /// The worker is in Maintenance and will not be retried.
     Failed,
-    /// An operator has put it aside.
+    /// An operator took the worker out of service.
     Ordered,
 }
 
 impl Absence {
-    /// That of a worker, and since when; `None` where it is in use or comes back by itself.
+    /// Returns why and since when a worker is absent, or `None` if it is in service or will return on its own.
     pub(crate) fn of(worker: &Worker) -> Option<(Self, LogTime)> {
         match &worker.state {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
@@ -53,12 +53,12 @@ impl Absence {
     }
 }
 
-/// What kind of thing needs a person.
+/// The kind of problem that needs an operator's attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NeedKind {
-    /// Acquires wait and no worker is to spare.
+    /// Acquires are waiting, and the pool has no spare worker.
     PoolTooSmall,
-    /// Acquires wait for workers that are not in use, or for more of them than are.
+    /// Acquires are waiting for more matching workers than are in service.
     WaitsInVain,
     /// An agent is silent.
     AgentSilent,
@@ -66,9 +66,9 @@ pub enum NeedKind {
     ProbeSuspended,
     /// A job key is blocked.
     JobKeyFenced,
-    /// Workers are in Maintenance and not tried again.
+    /// Workers are in Maintenance and will not be retried.
     WorkersOutOfService,
-    /// Workers were put aside long ago.
+    /// An operator took workers out of service long ago.
     WorkersHeldBack,
     /// More than half of the pool's workers fail their checks for the same reason.
     PoolOutage,
@@ -76,44 +76,45 @@ pub enum NeedKind {
     AllJobsFailing,
 }
 
-/// What more is known of a need.
+/// Additional details about a problem.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Detail {
-    /// Nothing.
+    /// There are no further details.
     #[default]
     Nothing,
-    /// What is waited for, and how many at once.
+    /// The worker name and selector that acquires are waiting for, and the number of workers that each wants.
     Wanted(WaitKey, u64),
-    /// Why the worker is in Maintenance.
+    /// The reason why the worker is in Maintenance.
     Reason(MaintenanceReason),
-    /// The operator who has put the worker aside, and why.
+    /// The operator who took the worker out of service, and their reason.
     Ordered(AuditInfo),
 }
 
-/// Something that needs a person.
+/// A problem that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
-    /// What kind of thing.
+    /// The kind of problem.
     pub kind: NeedKind,
-    /// Its pool.
+    /// The affected pool.
     pub pool: PoolId,
-    /// The job, agent, probe, job key or worker that it is about; empty for the pool or several workers.
+    /// The affected job, agent, probe, job key or worker. Empty if the problem concerns the pool or several workers.
     pub subject: Arc<str>,
-    /// More of it.
+    /// Additional details about the problem.
     pub detail: Detail,
-    /// The worker, where it is about one.
+    /// The affected worker, if there is exactly one.
     pub worker: Option<WorkerId>,
-    /// Workers or waiters concerned.
+    /// The number of affected workers or waiters.
     pub count: u64,
-    /// Since when.
+    /// The time at which the problem began, if known.
     pub since: Option<LogTime>,
 }
 
 impl Need {
-    /// The higher, the worse: jobs that wait come first, then what takes workers away.
+    /// Returns a severity score for sorting, where higher is worse. Waiting jobs rank above problems that only reduce
+    /// capacity.
     pub fn harm(&self) -> u64 {
         let kind = match self.kind {
-            // An outage is the reason why jobs wait.
+            // An outage ranks highest, because it is the reason why jobs wait.
             NeedKind::PoolOutage => 8,
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
@@ -128,7 +129,7 @@ impl Need {
 }
 
 impl State {
-    /// What needs a person in a pool.
+    /// Returns the problems in a pool that need an operator's attention.
     pub fn needs_of(&self, pool: &PoolId) -> Vec<Need> {
         let mut found = self.waiting_needs(pool);
         let need = |kind, subject: &Arc<str>, count, since| Need {
@@ -161,7 +162,8 @@ impl State {
         found
     }
 
-    /// What waiting jobs need: workers, or other wishes. The first of a queue stands for all.
+    /// Returns the problems of waiting jobs: too few workers, or requests that cannot be met. The first waiter of each
+    /// queue represents the whole queue.
     fn waiting_needs(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let (mut found, mut served, mut first) = (Vec::new(), 0, None::<LogTime>);
@@ -169,8 +171,8 @@ impl State {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
             let (count, wanted) = (queue.waiters.len() as u64, u64::from(*several));
             if coming(&self.fitting_workers(pool, index, (key, queue))) >= wanted {
-                // Further workers are no help to who waits for this very one.
-                // Nor to who makes way or is held back by a limit.
+                // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
+                // limit.
                 let share = self.index.shares.get(pool);
                 let open = share.map(|share| share.unheld(index, &(key.clone(), *several)));
                 let (count, waiter) = match open {
@@ -193,7 +195,7 @@ impl State {
                 });
             }
         }
-        // What is free in the turn of somebody who waits is kept for an acquire of several.
+        // A free worker that matches an eligible waiter is reserved for a multi-worker acquire, so it is not spare.
         let to_spare = index.classes.values().any(|class| {
             !class.free.is_empty() && class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none())
         });
@@ -211,7 +213,7 @@ impl State {
         found
     }
 
-    /// What workers need that are away for one reason.
+    /// Builds the problem for a group of workers that are absent for the same reason.
     fn absence_need(&self, pool: &PoolId, absence: &Absence, workers: &BTreeSet<(LogTime, Arc<str>)>) -> Option<Need> {
         let (since, name) = workers.first()?;
         let (kind, subject, count) = match absence {
@@ -231,7 +233,7 @@ impl State {
     }
 }
 
-/// Why a worker is away.
+/// Returns the reason why a worker is out of service.
 fn why(worker: &Worker) -> Detail {
     let (audit, reason) = match &worker.state {
         WorkerState::Maintenance(rests) => (rests.audit.as_ref(), Some(&rests.reason)),

@@ -1,6 +1,4 @@
-//! The answer to a command that took effect.
-//!
-//! Never here: a "no"; that is [`crate::refusal::Refusal`].
+//! The results of successful commands. A rejected command returns a [`crate::refusal::Refusal`] instead.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,207 +10,207 @@ use crate::refusal::Refusal;
 use crate::time::{LogTime, Millis};
 use crate::worker::{Cause, RunStage, StateKind, Verdict, Worker};
 
-/// What a command did.
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The group exists.
+    /// The cluster was initialized.
     Bootstrapped,
-    /// The pool was created or changed and has this generation.
+    /// A pool was created or updated.
     PoolSaved {
-        /// The pool.
+        /// The saved pool.
         pool: PoolId,
-        /// Its generation: the etag.
+        /// The pool's generation, which serves as its etag.
         generation: u64,
     },
-    /// The pool is gone.
+    /// A pool was deleted.
     PoolDeleted {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
     },
-    /// The agent is present.
+    /// An agent's session was opened.
     SessionOpened(SessionOpened),
-    /// The session is over.
+    /// An agent's session was ended.
     SessionEnded {
-        /// The session.
+        /// The ended session.
         session: SessionId,
     },
-    /// A worker was granted, now or when the waiter's turn came.
+    /// A worker was granted, either immediately or after waiting.
     Granted(Grant),
-    /// No worker was free; the acquire waits.
+    /// No worker was free, so the acquire was queued.
     Queued {
-        /// The waiter.
+        /// The new waiter.
         waiter: WaiterId,
-        /// When it ends unless granted.
+        /// The time at which the waiter expires unless it is granted a worker.
         expires_at: LogTime,
     },
-    /// The acquire is cancelled.
+    /// An acquire was cancelled.
     AcquireCancelled {
-        /// What the cancelled acquire had come to.
+        /// The state that the acquire was in when it was cancelled.
         was: PriorState,
     },
-    /// One result per renewal, in their order.
+    /// A batch of renewals was processed.
     Renewed {
-        /// The results.
+        /// The result of each renewal, in request order.
         results: Vec<Result<GrantedRenewal, Refusal>>,
     },
-    /// The return has begun; the lease is over.
+    /// The lease ended and the worker's return began.
     ReturnBegun {
-        /// The worker.
+        /// The returned worker.
         worker: WorkerId,
-        /// The return: the token of its first run.
+        /// The ID of the return, which is the token of its first run.
         return_id: Token,
     },
-    /// The lease was ended.
+    /// A lease was ended by a deadline or an operator.
     LeaseEnded {
-        /// The worker.
+        /// The worker that was leased.
         worker: WorkerId,
-        /// The epoch that ended.
+        /// The epoch of the ended lease.
         epoch: Token,
-        /// Why.
+        /// The reason why the lease ended.
         cause: Cause,
     },
-    /// One result per run, in their order.
+    /// A batch of progress reports was processed.
     ProgressNoted {
-        /// The results.
+        /// The result of each report, in request order.
         results: Vec<Result<RunStatus, Refusal>>,
     },
-    /// The report was accepted as the end of its run (which says nothing good about the worker).
+    /// A receipt closed its cleaning run. The verdict says whether the worker passed.
     CleaningCompleted {
-        /// The worker.
+        /// The worker that was cleaned.
         worker: WorkerId,
-        /// The run.
+        /// The token of the closed run.
         run: Token,
-        /// How apply judged the receipt.
+        /// The verdict on the receipt.
         verdict: Verdict,
-        /// The state that followed, before admission.
+        /// The worker's resulting state, before any admission.
         to: StateKind,
     },
-    /// The worker is in this state now: what the coordinator asked for is done.
+    /// A command proposed by the coordinator changed a worker's state.
     Moved {
-        /// The worker.
+        /// The affected worker.
         worker: WorkerId,
-        /// Its state after the command.
+        /// The worker's state after the command.
         to: StateKind,
     },
-    /// The operation was done, or waits for the worker.
+    /// An operator action was performed, or is pending until the worker is free.
     Operated {
-        /// The worker.
+        /// The affected worker.
         worker: WorkerId,
-        /// Its generation: the etag.
+        /// The worker's new generation, which serves as its etag.
         generation: u64,
-        /// Its state after the command.
+        /// The worker's state after the command.
         state: StateKind,
     },
-    /// The job key is unblocked.
+    /// A job key was unblocked.
     JobKeyUnfenced {
-        /// The pool.
+        /// The pool in which the key was blocked.
         pool: PoolId,
-        /// The key.
+        /// The unblocked job key.
         key: Arc<str>,
     },
-    /// The probe is judged again.
+    /// A suspended probe was resumed.
     ProbeResumed {
-        /// The pool.
+        /// The pool that has the probe.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
     },
-    /// The row is gone.
+    /// A Retired worker was deleted.
     WorkerRemoved {
-        /// The worker.
+        /// The deleted worker.
         worker: WorkerId,
     },
-    /// The acknowledgement is noted.
+    /// An agent's acknowledgment of a retirement was recorded.
     RetiredAcknowledged {
-        /// The worker.
+        /// The retired worker.
         worker: WorkerId,
     },
-    /// The waiter is over.
+    /// A waiter was ended without a grant.
     WaiterEnded {
-        /// The waiter.
+        /// The ended waiter.
         waiter: WaiterId,
     },
-    /// Waiters were granted.
+    /// Pending grants were made.
     GrantsMade {
-        /// How many.
+        /// The number of waiters that were served.
         granted: u32,
-        /// More are pending.
+        /// Whether more grants are still pending.
         more: bool,
     },
-    /// Rows were removed.
+    /// Expired rows were deleted.
     Trimmed {
-        /// How many.
+        /// The number of deleted rows.
         rows: u32,
     },
-    /// The digest is noted.
+    /// A replica's digest was recorded.
     DigestNoted,
-    /// Log time went on.
+    /// A tick was applied.
     Ticked,
-    /// The feature level is this now.
+    /// The cluster's feature level was raised.
     FeatureLevelRaised {
-        /// The level.
+        /// The new feature level.
         level: u32,
     },
-    /// All workers that were wanted were granted, now or when the waiter's turn came.
+    /// All workers of a multi-worker acquire were granted, either immediately or after waiting.
     GrantedAll(Vec<Grant>),
-    /// The account exists.
+    /// An account was created, or already existed with the same secret.
     AccountMade {
-        /// Its name.
+        /// The account's name.
         account: AccountId,
     },
-    /// The account is gone.
+    /// An account was removed.
     AccountRemoved {
-        /// Its name.
+        /// The account's name.
         account: AccountId,
     },
-    /// The visit has begun.
+    /// A visit to a job was granted.
     JobVisited {
-        /// The worker.
+        /// The job's worker.
         worker: WorkerId,
-        /// The job's lease.
+        /// The epoch of the job's lease.
         epoch: Token,
     },
-    /// The job has the id and the labels.
+    /// A job's ID and labels were updated.
     JobDescribed {
-        /// The worker.
+        /// The job's worker.
         worker: WorkerId,
-        /// The job's lease.
+        /// The epoch of the job's lease.
         epoch: Token,
     },
-    /// Jobs were asked to make way.
+    /// Jobs were told that they are being preempted.
     AskedToMakeWay {
-        /// For how many waiters.
+        /// The number of waiters for which jobs were preempted.
         waiters: u32,
     },
 }
 
-/// A lease as it was given.
+/// The details of a granted lease, as returned to its holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The worker.
+    /// The leased worker.
     pub worker: WorkerId,
-    /// The fencing token.
+    /// The lease's fencing token.
     pub epoch: Token,
-    /// The holder's work.
+    /// The job that uses the worker.
     pub job: JobId,
     /// The agent that serves the worker.
     pub agent: AgentId,
-    /// Where it serves executions; empty where no session is live.
+    /// The address at which the agent serves executions, or empty if it has no live session.
     pub endpoint: Arc<str>,
     /// The revision of the grant.
     pub revision: Revision,
-    /// When the lease ends unless renewed.
+    /// The time at which the lease expires unless it is renewed.
     pub deadline: LogTime,
-    /// What a renewal grants.
+    /// The time to live that each renewal grants.
     pub ttl: Millis,
-    /// True where a waiter's grant must still be claimed by a renewal.
+    /// Whether the lease was granted to a waiter and must still be claimed by a renewal.
     pub unclaimed: bool,
-    /// True where the worker is on probation after a retry.
+    /// Whether the worker is on probation after a retry.
     pub probation: bool,
 }
 
 impl Grant {
-    /// The lease of a worker, if it has one.
+    /// Builds the grant for a worker's current lease, or returns `None` if it has none.
     pub fn of(worker: &Worker, endpoint: Arc<str>) -> Option<Self> {
         let lease = worker.lease()?;
         Some(Self {
@@ -230,76 +228,76 @@ impl Grant {
     }
 }
 
-/// A renewal that was granted.
+/// The result of a successful renewal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantedRenewal {
-    /// The worker.
+    /// The leased worker.
     pub worker: WorkerId,
-    /// Its epoch.
+    /// The epoch of the lease.
     pub epoch: Token,
-    /// Deadline minus log time at apply, already cut by `lease.max` and a drain.
+    /// The time remaining until the new deadline, already limited by `lease.max` and any drain.
     pub granted: Millis,
-    /// When the lease ends unless renewed.
+    /// The time at which the lease expires unless it is renewed again.
     pub deadline: LogTime,
-    /// No session serves the worker; the lease stands.
+    /// Whether the worker's agent has no live session. The lease remains valid.
     pub agent_silent: bool,
-    /// A drain ends the lease at this time.
+    /// The time at which a drain ends the lease, if the worker is being drained.
     pub drain_at: Option<LogTime>,
 }
 
-/// Progress that stands.
+/// The status of a cleaning run after a progress report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunStatus {
-    /// The worker.
+    /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The run.
+    /// The token of the run.
     pub run: Token,
-    /// How far it is now.
+    /// The run's current stage.
     pub stage: RunStage,
-    /// When it is late.
+    /// The time at which the run times out.
     pub deadline: LogTime,
 }
 
-/// What a cancelled acquire had come to.
+/// The state that an acquire was in when it was cancelled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PriorState {
-    /// Nothing yet: it will be refused if it comes.
+    /// The acquire had not arrived yet, and will be refused if it does.
     Unseen,
-    /// It waited.
+    /// The acquire was waiting.
     Waiting,
-    /// It had an unclaimed grant; the worker is being cleaned.
+    /// The acquire had an unclaimed grant, whose worker is now being cleaned.
     Unclaimed {
-        /// The worker.
+        /// The worker that had been granted.
         worker: WorkerId,
     },
-    /// It holds a worker; cancelling does not take it away.
+    /// The acquire holds a worker, and the cancellation does not end its lease.
     Held {
-        /// The worker.
+        /// The leased worker.
         worker: WorkerId,
-        /// Its epoch.
+        /// The epoch of the lease.
         epoch: Token,
     },
-    /// It was over already.
+    /// The acquire had already ended.
     Over,
 }
 
-/// A new session.
+/// The result of opening a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionOpened {
-    /// The session.
+    /// The ID of the new session.
     pub session: SessionId,
-    /// The revision that opened it: an assignment from an older view must not be acted on.
+    /// The revision that opened the session. The agent must ignore assignments from earlier revisions.
     pub revision: Revision,
-    /// One per worker presented, in their order.
+    /// The result for each reported worker, in request order.
     pub workers: Vec<Registration>,
 }
 
-/// What became of one worker that an agent presented.
+/// The result of registering one worker that an agent reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// The worker.
+    /// The reported worker.
     pub worker: WorkerId,
-    /// Its state, or why it is not served by this session.
+    /// The worker's state, or the reason why this session does not serve it.
     pub result: Result<StateKind, Refusal>,
 }
 

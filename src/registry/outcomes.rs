@@ -1,15 +1,17 @@
-//! What is remembered of requests: found by the client and the number of the request, or by its name.
+//! The table of recorded request outcomes, looked up by client and sequence number or by request name.
 //!
 //! ```text
 //!   client ──> numbers ──┐
 //!   name ──────> named ──┴──> rows <── ends
 //! ```
-//! An outcome comes with most commands and goes soon after, when its client says that it has the answer. Clients number their
-//! requests one by one, so that a number says where in a client's list its row stands.
 //!
-//! Invariants
-//! * Every outcome is found by its request.
-//! * Slots decide nothing: they differ from replica to replica.
+//! Most commands add an outcome, which is deleted soon afterward when the client acknowledges it. Clients number their
+//! requests consecutively, so a sequence number usually gives the row's position in the client's list directly.
+//!
+//! # Invariants
+//!
+//! * Every outcome can be found by its request ID.
+//! * Slot numbers differ between replicas, so no decision may depend on them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,20 +25,21 @@ use crate::slots::Slots;
 use crate::table::RowHash;
 use crate::time::LogTime;
 
-/// The requests of one client by their numbers, each with the slot of its outcome.
+/// The sequence numbers of one client's recorded requests in ascending order, each with the slot of its outcome.
 type Numbers = VecDeque<(u64, u32)>;
 
-/// Remembered outcomes. A client is meant by the slot of its row, which it has as long as outcomes are remembered for it.
+/// The recorded outcomes of requests. A client is identified by the slot of its row, which is stable while it has
+/// outcomes.
 #[derive(Debug, Clone)]
 pub(crate) struct Outcomes {
     rows: Slots<RequestId, OutcomeRow>,
     numbers: Vec<Numbers>,
     named: BTreeMap<Arc<str>, u32>,
-    /// Outcomes that are remembered for a time, not until something else happens.
+    /// The expiry times of the outcomes that have one.
     ends: DeadlineIndex<RequestId>,
 }
 
-/// Where a number stands, or would stand.
+/// Searches a client's list for `seq`, returning its position or where it would be inserted, like `binary_search`.
 fn place(numbers: &Numbers, seq: u64) -> Result<usize, usize> {
     let Some((newest, _)) = numbers.back() else { return Err(0) };
     let Some(behind) = newest.checked_sub(seq) else { return Err(numbers.len()) };
@@ -56,7 +59,7 @@ impl Outcomes {
         self.rows.len()
     }
 
-    /// All outcomes. Their order differs from replica to replica, and may decide nothing.
+    /// Returns all outcomes. Their order differs between replicas, so no decision may depend on it.
     pub(crate) fn in_any_order(&self) -> impl Iterator<Item = (&RequestId, &OutcomeRow)> {
         self.rows.iter().map(|(_, slot)| (&slot.key, &slot.value))
     }
@@ -75,13 +78,13 @@ impl Outcomes {
         self.rows.get(self.find(client, id)?).map(|slot| &slot.value)
     }
 
-    /// The numbers of a client's remembered requests, in their order.
+    /// Returns the sequence numbers of a client's recorded requests in ascending order.
     pub(crate) fn numbers_of(&self, client: Option<u32>) -> impl Iterator<Item = u64> {
         let numbers = client.and_then(|client| self.numbers.get(client as usize));
         numbers.into_iter().flatten().map(|(seq, _)| *seq)
     }
 
-    /// Adds the outcome of a request of which none is remembered.
+    /// Adds the outcome of a request that has no record yet.
     pub(crate) fn add(&mut self, client: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
         let end = row.lives_until;
         let at = self.rows.add(id.clone(), row);
@@ -89,7 +92,7 @@ impl Outcomes {
         self.point(client, &id, at);
     }
 
-    /// Notes where a request's outcome lies.
+    /// Indexes the outcome in slot `at` under its request ID.
     fn point(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
         match id {
             RequestId::Numbered { seq, .. } => {
@@ -105,7 +108,7 @@ impl Outcomes {
         }
     }
 
-    /// Changes an outcome, if there is one: until when it was remembered, and now is.
+    /// Applies `change` to a request's outcome. Returns its old and new expiry times, or `None` if it has no record.
     pub(crate) fn change(
         &mut self,
         client: Option<u32>,
@@ -122,7 +125,7 @@ impl Outcomes {
         Some((before, after))
     }
 
-    /// Removes an outcome. False: there is none.
+    /// Removes a request's outcome. Returns `false` if it had none.
     pub(crate) fn remove(&mut self, client: Option<u32>, id: &RequestId) -> bool {
         let numbers = client.and_then(|client| self.numbers.get_mut(client as usize));
         let at = match id {
@@ -135,7 +138,7 @@ impl Outcomes {
         at.inspect(|at| self.remove_retired_worker(*at)).is_some()
     }
 
-    /// Removes the outcomes of a client's requests below a number: how many.
+    /// Removes the outcomes of a client's requests below `seq`, and returns their number.
     pub(crate) fn remove_below(&mut self, client: u32, seq: u64) -> u64 {
         let mut removed = 0;
         while let Some(numbers) = self.numbers.get_mut(client as usize)
@@ -154,7 +157,7 @@ impl Outcomes {
         self.rows.remove(at);
     }
 
-    /// A client's row is gone, and its slot will be another's.
+    /// Frees a removed client's list, so that its slot can be reused.
     pub(crate) fn forget_client(&mut self, client: u32) {
         if let Some(numbers) = self.numbers.get_mut(client as usize) {
             assert!(numbers.is_empty(), "a client is forgotten after its requests");
@@ -162,26 +165,26 @@ impl Outcomes {
         }
     }
 
-    /// See [`DeadlineIndex::age`].
+    /// Indexes the deferred expiry times. See [`DeadlineIndex::age`].
     pub(crate) fn age(&mut self, now: LogTime) {
         self.ends.age(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
 
-    /// See [`DeadlineIndex::order`].
+    /// Returns the indexed expiry times in order. See [`DeadlineIndex::order`].
     pub(crate) const fn ends(&self) -> &BTreeSet<(LogTime, RequestId)> {
         self.ends.order()
     }
 
-    /// Takes in a row of the durable copy, whose bytes have this hash; the movement of the digest. It is found after
-    /// [`Outcomes::loaded`].
+    /// Loads a stored outcome with the given hash, and returns its contribution to the digest. It can be looked up only
+    /// after [`Outcomes::loaded`].
     pub(crate) fn load(&mut self, id: RequestId, row: OutcomeRow, hash: RowHash) -> u128 {
         self.rows.load(None, id, row, hash).1
     }
 
-    /// Has the rows found that were taken in, where `client` tells the slot of a request's client.
+    /// Indexes the loaded outcomes. `client` returns the slot of a request's client.
     pub(crate) fn loaded(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
         let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
-        // So that each comes behind the others of its client.
+        // Sort first, so that each outcome is appended to the end of its client's list.
         all.sort_unstable();
         for (id, at) in all {
             let client = client(&id);
@@ -194,7 +197,8 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Whether every outcome is found, and trimmed in time. O(outcomes).
+    /// Checks that every outcome can be looked up and has its expiry indexed. Takes time linear in the number of
+    /// outcomes.
     pub(crate) fn check(&self, client: impl Fn(&RequestId) -> Option<u32>, now: LogTime) -> Result<(), String> {
         for (at, slot) in self.rows.iter() {
             let id = &slot.key;
@@ -209,27 +213,27 @@ impl Outcomes {
         self.ends.check(now, |at| self.rows.get(at).map(|slot| slot.key.clone()))
     }
 
-    /// See [`Slots::settle`].
+    /// Hashes the changed rows and returns the change in the digest. See [`Slots::settle`].
     pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
         self.rows.settle(buffer)
     }
 
-    /// See [`Slots::write`].
+    /// Writes the changed rows. See [`Slots::write`].
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
         self.rows.write(to)
     }
 
-    /// See [`Slots::changes_count`].
+    /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].
     pub(crate) fn changes_count(&self) -> usize {
         self.rows.changes_count()
     }
 
-    /// See [`Slots::movement`].
+    /// Returns the pending change in the digest. See [`Slots::movement`].
     pub(crate) fn movement(&self) -> u128 {
         self.rows.movement()
     }
 
-    /// See [`Slots::sum`].
+    /// Returns the sum of all row hashes. See [`Slots::sum`].
     pub(crate) fn sum(&self) -> u128 {
         self.rows.sum()
     }

@@ -1,12 +1,12 @@
-//! The cleaning plan and the receipt: what must be done, and what was observed.
+//! The cleaning plan, which lists what the agent must do, and the receipt, which reports what it observed.
 //!
-//! Both are data. A plan's steps are done in order; a step is done when its post-condition was observed, not when its
-//! action returned. What this version does not know is kept as text, so that a newer agent's steps survive.
+//! A plan's steps run in order. A step counts as done when its post-condition was observed, not when its action
+//! returned. Values unknown to this version are kept as strings, so that a newer agent's steps are preserved. The agent
+//! executes plans, and `apply/judge.rs` evaluates receipts.
 //!
-//! Invariants
-//! * Evidence never exceeds [`EVIDENCE_BYTES_MAX`](crate::limits::EVIDENCE_BYTES_MAX) once it is in the state.
+//! # Invariants
 //!
-//! Never here: how a step is carried out; the agent knows. Judging a receipt is `apply/judge`.
+//! * Stored evidence never exceeds [`EVIDENCE_BYTES_MAX`](crate::limits::EVIDENCE_BYTES_MAX).
 
 mod encoded;
 
@@ -24,243 +24,247 @@ use crate::worker::Cause;
 pub use crate::health::{Measures, Thresholds};
 pub use encoded::{CheckView, EncodedReceipt, ReceiptView, StepView};
 
-/// Ordered steps and the probes that follow them.
+/// A pool's cleaning steps and the health probes that follow them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CleaningPlan {
-    /// In the order in which they are done.
+    /// The steps, in execution order.
     pub steps: Vec<PlanStep>,
-    /// Asked after the last step.
+    /// The probes that run after the last step.
     pub probes: Vec<Probe>,
-    /// Further folders that are emptied, beside the lease's own.
+    /// The directories to empty in addition to the lease's own.
     pub folders: Vec<String>,
-    /// For all probes and measures together.
+    /// The timeout for all probes and measurements together.
     pub check_timeout: Millis,
 }
 
-/// One step of a plan.
+/// One step of a cleaning plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanStep {
-    /// Unique within the plan; the receipt answers by it.
+    /// The step's name, which is unique within the plan and identifies the step in receipts.
     pub name: Arc<str>,
-    /// What is done.
+    /// The action that the step performs.
     pub kind: StepKind,
-    /// How long one try may take.
+    /// The timeout for one try of the step.
     pub timeout: Millis,
-    /// Further tries within the same run.
+    /// The number of times that the step may be retried within one run.
     pub retries: u32,
-    /// Runs before this attempt of a Cleaning do without it, unless it is a retry out of Maintenance; 0 and 1: none does.
+    /// The first cleaning attempt that includes this step; 0 and 1 both mean every attempt. A retry out of Maintenance
+    /// always includes it.
     pub from_attempt: u32,
-    /// What must be observed afterwards.
+    /// The condition that must be observed after the step.
     pub post_condition: PostCondition,
-    /// Kind-specific settings, for example `path` or `command`.
+    /// Settings specific to the step's kind, such as `path` or `command`.
     pub parameters: BTreeMap<String, String>,
 }
 
-/// What a step does.
+/// The action of a cleaning step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StepKind {
-    /// TERM, grace, KILL for the lease's processes.
+    /// Stops the lease's processes with SIGTERM, and with SIGKILL after a grace period.
     Stop,
-    /// Find and stop processes that left the lease's tree.
+    /// Finds and stops processes that escaped the lease's process tree.
     Strays,
-    /// Unmount below the roots.
+    /// Unmounts everything below the worker's directories.
     Mounts,
-    /// Remove the lease's folder and the pool's folders.
+    /// Removes the lease's directory and the pool's directories.
     Files,
-    /// Remove temporary files, and empty the pool's further folders.
+    /// Removes temporary files and empties the pool's additional directories.
     Temp,
-    /// Run the pool's own command.
+    /// Runs a custom command that the pool defines.
     Hook,
-    /// Compare with the worker's baseline.
+    /// Compares the host with the worker's clean baseline.
     Baseline,
-    /// A kind of a newer version.
+    /// A step kind from a newer version.
     Other(String),
-    /// Remove System V objects and message queues. Stored by its place, like all that follow: new ones come last.
+    /// Removes System V IPC objects and message queues. Variants are stored by index, so new ones must be added at the
+    /// end.
     Ipc,
-    /// End who holds listening sockets.
+    /// Kills the processes that hold listening sockets.
     Sockets,
-    /// In place of wiping, have the worker's surroundings made anew.
+    /// Has the worker's environment recreated instead of wiping it.
     Reset,
-    /// See that the host can make the pool's fresh root, whose settings are the parameters. From
-    /// [`ROOTS_LEVEL`](limits::ROOTS_LEVEL) on.
+    /// Verifies that the host can build the pool's fresh root, whose settings are the step's parameters. Requires
+    /// [`ROOTS_LEVEL`](limits::ROOTS_LEVEL).
     Root,
 }
 
-/// What must be observed after a step.
+/// A condition that must be observed after a cleaning step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PostCondition {
     /// No process of the lease is left.
     NoProcesses,
-    /// No mount is left below the roots.
+    /// No mount is left below the worker's directories.
     NoMounts,
     /// No file is left.
     NoFiles,
-    /// The command ended with status 0.
+    /// The command exited with status 0.
     ExitZero,
     /// Nothing differs from the baseline.
     MatchesBaseline,
-    /// A condition of a newer version.
+    /// A condition from a newer version.
     Other(String),
-    /// No System V object and no message queue is left. Stored by its place, like [`StepKind`].
+    /// No System V IPC object or message queue is left. Variants are stored by index, as in [`StepKind`].
     NoObjects,
-    /// No socket is left.
+    /// No listening socket is left.
     NoListeners,
-    /// The webhook answered with 2xx.
+    /// The webhook responded with a 2xx status.
     Accepted,
-    /// A fresh root was made as a trial.
+    /// A trial fresh root was built successfully.
     RootMade,
 }
 
-/// A health probe with the fields that Kubernetes gives its probes.
+/// A health probe, with the same fields as a Kubernetes probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// Unique within the plan.
+    /// The probe's name, which is unique within the plan.
     pub name: Arc<str>,
-    /// What is asked.
+    /// The test that the probe performs.
     pub action: ProbeAction,
-    /// Wait before the first try.
+    /// The delay before the first try.
     pub initial_delay: Millis,
-    /// Between tries.
+    /// The interval between tries.
     pub period: Millis,
-    /// For one try.
+    /// The timeout for one try.
     pub timeout: Millis,
-    /// Consecutive successes that pass.
+    /// The number of consecutive successes needed to pass.
     pub success_threshold: u32,
-    /// Consecutive failures that fail.
+    /// The number of consecutive failures after which the probe fails.
     pub failure_threshold: u32,
 }
 
-/// What a probe asks.
+/// The test that a probe performs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeAction {
-    /// The address accepts a connection.
+    /// Passes if the address accepts a TCP connection.
     Tcp {
-        /// `host:port`.
+        /// The address to connect to, as `host:port`.
         address: String,
     },
-    /// The URL answers 200 to 399.
+    /// Passes if the URL responds with a status from 200 to 399.
     Http {
-        /// The URL.
+        /// The URL to request.
         url: String,
     },
-    /// The command ends with status 0.
+    /// Passes if the command exits with status 0.
     Exec {
         /// The command and its arguments.
         command: Vec<String>,
-        /// It has node-problem-detector's exit codes: 0 is well, 1 is not, all else knows nothing.
+        /// Whether the command uses node-problem-detector's exit codes: 0 is healthy, 1 is unhealthy and anything else
+        /// is unknown.
         plugin: bool,
     },
-    /// grpc.health.v1 answers SERVING.
+    /// Passes if `grpc.health.v1` responds with `SERVING`.
     Grpc {
-        /// `host:port`.
+        /// The address to connect to, as `host:port`.
         address: String,
-        /// The service asked about; empty is the whole server.
+        /// The service to check, or empty for the whole server.
         service: String,
     },
 }
 
-/// What the agent observed in one run.
+/// The agent's report of what it observed in one cleaning run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The generation of the plan that was carried out.
+    /// The generation of the plan that was executed.
     pub generation: u64,
-    /// One per step of the plan, in its order; further ones are kept.
+    /// The result of each step, in plan order. Results of additional steps are preserved.
     pub steps: Vec<StepReceipt>,
-    /// What was measured.
+    /// The health measurements of the host.
     pub measures: Measures,
-    /// One per probe.
+    /// The result of each probe.
     pub checks: Vec<CheckReceipt>,
-    /// Something was found that other workers of this agent share, so they must be cleaned too.
+    /// Whether residue was found that the agent's other workers may share, so that they must be cleaned too.
     pub shared_residue: bool,
-    /// What this host cannot do, by name.
+    /// The names of the capabilities that the host lacks.
     pub missing_capabilities: Vec<String>,
-    /// What the job said of its worker in its folder, where it did.
+    /// The declaration about the worker that the job left in its directory, if any.
     pub declared: Option<Declaration>,
-    /// From the first step to the last probe.
+    /// The time from the start of the first step to the end of the last probe.
     pub took: Millis,
 }
 
-/// What was observed of one step.
+/// The result of one cleaning step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepReceipt {
     /// The step's name in the plan.
     #[serde(deserialize_with = "crate::id::shared")]
     pub name: Arc<str>,
-    /// How the action ended.
+    /// The way in which the step's action ended.
     pub outcome: StepOutcome,
-    /// The post-condition was observed to hold.
+    /// Whether the post-condition was observed to hold.
     pub observed: bool,
-    /// Tries made.
+    /// The number of tries made.
     pub tries: u32,
-    /// How long it took.
+    /// The duration of the step.
     pub took: Millis,
-    /// Things removed: processes, files, mounts.
+    /// The number of processes, files, mounts or other items removed.
     pub removed: u64,
-    /// Things observed to be left.
+    /// The number of items that were still present afterward.
     pub left: u64,
-    /// What was seen, for people.
+    /// A human-readable description of what the step found.
     pub evidence: Evidence,
 }
 
-/// How a step's action ended.
+/// The way in which a step's action ended.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StepOutcome {
-    /// It came to its end.
+    /// The action completed.
     Done,
-    /// It failed.
+    /// The action failed.
     Failed,
-    /// It ran out of time.
+    /// The action timed out.
     TimedOut,
-    /// The host lacks what it needs.
+    /// The host lacks a capability that the action needs.
     Unsupported,
-    /// Not reached.
+    /// The run ended before it reached the step.
     Skipped,
-    /// An outcome of a newer version.
+    /// An outcome from a newer version.
     Other(String),
 }
 
-/// What one probe said.
+/// The result of one probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReceipt {
     /// The probe's name in the plan.
     #[serde(deserialize_with = "crate::id::shared")]
     pub name: Arc<str>,
-    /// How it ended.
+    /// The way in which the probe ended.
     pub outcome: CheckOutcome,
-    /// How long it took.
+    /// The duration of the probe.
     pub took: Millis,
-    /// What was seen, for people.
+    /// A human-readable description of what the probe found.
     pub evidence: Evidence,
 }
 
-/// How a probe ended. Only [`Passed`](Self::Passed) is healthy.
+/// The way in which a probe ended. Only [`Passed`](Self::Passed) counts as healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckOutcome {
-    /// Its success threshold was reached.
+    /// The probe reached its success threshold.
     Passed,
-    /// Its failure threshold was reached.
+    /// The probe reached its failure threshold.
     Failed,
-    /// It is not known: a plugin that said so, or that did not run to an end of its own.
+    /// A plugin reported an unknown result or did not exit normally.
     Unknown,
-    /// It was running when the time of the whole check was over, or it hung.
+    /// The probe hung, or was still running when the check timeout expired.
     TimedOut,
-    /// Not reached.
+    /// The run ended before it reached the probe.
     Skipped,
 }
 
-/// Bounded text for people.
+/// Human-readable diagnostic text of limited size.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Evidence(pub String);
 
 impl CheckReceipt {
-    /// Whether it passed.
+    /// Returns `true` if the probe passed.
     pub const fn passed(&self) -> bool {
         matches!(self.outcome, CheckOutcome::Passed)
     }
 }
 
 impl Evidence {
-    /// Keeps the first [`EVIDENCE_BYTES_MAX`](limits::EVIDENCE_BYTES_MAX) bytes, cut at a character.
+    /// Creates evidence from `text`, truncated at a character boundary to at most
+    /// [`EVIDENCE_BYTES_MAX`](limits::EVIDENCE_BYTES_MAX) bytes.
     pub fn new(text: impl Into<String>) -> Self {
         let mut text = text.into();
         text.truncate(text.floor_char_boundary(limits::EVIDENCE_BYTES_MAX));
@@ -269,15 +273,15 @@ impl Evidence {
 }
 
 impl PlanStep {
-    /// Whether a run does it. What is stronger may wait until the gentler has failed; for a worker that is out of use
-    /// already everything is done.
+    /// Returns `true` if a run with this attempt and cause includes the step. A more drastic step can wait until
+    /// earlier attempts have failed, but a retry out of Maintenance runs every step.
     pub fn is_for(&self, attempt: u32, cause: Cause) -> bool {
         self.from_attempt <= attempt || cause == Cause::Retry
     }
 }
 
 impl CleaningPlan {
-    /// What a run of this attempt does.
+    /// Returns the plan with only the steps that a run with this attempt and cause includes.
     #[must_use]
     pub fn for_attempt(&self, attempt: u32, cause: Cause) -> Self {
         let mut plan = self.clone();
@@ -285,26 +289,27 @@ impl CleaningPlan {
         plan
     }
 
-    /// Only the stop steps: what a broken or held worker goes through.
+    /// Returns the plan with only its stop steps, which is used for broken and held workers.
     #[must_use]
     pub fn stop_only(&self) -> Self {
         let steps = self.steps.iter().filter(|step| step.kind == StepKind::Stop).cloned().collect();
         Self { steps, probes: Vec::new(), folders: Vec::new(), check_timeout: self.check_timeout }
     }
 
-    /// The settings of the pool's fresh root, if it has one.
+    /// Returns the settings of the pool's fresh root, if it has one.
     pub fn root(&self) -> Option<&BTreeMap<String, String>> {
         self.steps.iter().find(|step| step.kind == StepKind::Root).map(|step| &step.parameters)
     }
 
-    /// The longest that all steps may take with their retries.
+    /// Returns the maximum total duration of all steps, including their retries.
     pub fn budget(&self) -> Millis {
         let tries = |step: &PlanStep| step.timeout.0.saturating_mul(u64::from(step.retries) + 1);
         Millis(self.steps.iter().map(tries).fold(0, u64::saturating_add))
     }
 
-    /// The time for the check where none is named: two thirds of what the steps leave of the run's `timeout`, at most ten
-    /// seconds. A check in a return should take milliseconds; a pool that needs longer sets it.
+    /// Returns the default `check_timeout`: two thirds of the time that the steps leave of the run's `timeout`, and at
+    /// most ten seconds. Checks normally take milliseconds, and a pool that needs longer must set the timeout
+    /// explicitly.
     pub fn default_check_timeout(&self, timeout: Millis) -> Millis {
         let left = timeout.0.saturating_sub(self.budget().0);
         Millis((left - left / 3).clamp(1, Millis::secs(10).0))
@@ -312,8 +317,8 @@ impl CleaningPlan {
 }
 
 impl Default for CleaningPlan {
-    /// Ends and removes what a job can leave, and compares the host with what it was: 45 s in all and 10 s for the check, which
-    /// fit into the default `cleaning.timeout` of 60 s.
+    /// Returns the default plan, which removes everything that a job can leave behind and compares the host with its
+    /// baseline. Its 45 s of steps and 10 s of checks fit into the default `cleaning.timeout` of 60 s.
     fn default() -> Self {
         let step = |name: &str, kind: StepKind, seconds: u64, post_condition: PostCondition| PlanStep {
             name: name.into(),

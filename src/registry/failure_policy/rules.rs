@@ -10,71 +10,76 @@ use crate::selector::Labels;
 use crate::time::Millis;
 use crate::violation::Violations;
 
-/// Bounds of the settings, each with its reason.
+/// The allowed ranges of the failure policy's settings.
 pub mod bounds {
     use crate::time::Millis;
 
-    /// Distinct causes that a limit may ask for: so many are kept in a row.
+    /// The most strikes stored in one row, and therefore the highest limit that a pool may set.
     pub const STRIKES_MAX: u32 = 32;
-    /// Longest wait and window: what was a month ago says nothing of today.
+    /// The longest retry delay or counting window. Failures older than a month say nothing about the present.
     pub const WINDOW_MAX: Millis = Millis::hours(24 * 30);
-    /// A shorter window forgets a worker before its return has ended.
+    /// The shortest fault window. A shorter one would forget a strike before the worker's return has ended.
     pub const FAULT_WINDOW_MIN: Millis = Millis::secs(1);
-    /// Bytes of the label's name: a prefix of a host name, `/`, and a name.
+    /// The maximum length in bytes of the job key label's name: a host name prefix, `/` and a name.
     pub const LABEL_BYTES_MAX: usize = 317;
-    /// Workers are counted against probes and steps by slots of this length, so that a count looks at slots and not at workers.
+    /// The length of the time slots in which circuit breakers count failures, so that a count sums slots instead of
+    /// scanning workers.
     pub const BREAKER_SLOT: Millis = Millis::secs(10);
-    /// What failed longer ago failed for other reasons. A window has at most 8,640 slots.
+    /// The longest circuit breaker window, which has 8,640 slots. Older failures are likely to have had other causes.
     pub const BREAKER_WINDOW_MAX: Millis = Millis::hours(24);
-    /// Retries out of Maintenance.
+    /// The highest number of retries out of Maintenance that a pool may set.
     pub const RETRIES_MAX: u32 = 100;
-    /// A worker that must prove itself for longer is never trusted.
+    /// The longest probation that a pool may set, in leases.
     pub const PROBATION_MAX: u32 = 100;
-    /// Permille: beyond half of a threshold it is another threshold.
+    /// The largest recovery margin, in permille. A margin above half of a threshold would amount to a different
+    /// threshold.
     pub const RECOVERY_MARGIN_MAX: u32 = 500;
 }
 
-/// Retries out of Maintenance.
+/// The settings for retrying workers that are in Maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceRules {
-    /// Wait before the first retry; doubles from retry to retry.
+    /// The delay before the first retry. It doubles with each further retry.
     pub retry_after: Millis,
-    /// Longest wait between retries.
+    /// The maximum delay between retries.
     pub retry_after_max: Millis,
-    /// Retries before it waits for an operator; 0: always an operator.
+    /// The number of retries before the worker waits for an operator. With 0, it always waits for an operator.
     pub retries: u32,
-    /// Leases that must end well after a retry brought a worker back; one that fails before waits for an operator. 0: none, and
-    /// the first that ends well resets the backoff.
+    /// The number of leases that must succeed after a retry has brought a worker back. A worker that fails a check
+    /// before then waits for an operator. With 0 there is no probation, and the first successful lease resets the
+    /// backoff.
     pub probation: u32,
-    /// So many ways into Maintenance within `flap_window` leave a worker to an operator; 0: never.
+    /// The number of times a worker may enter Maintenance within `flap_window` before it waits for an operator. 0
+    /// disables the limit.
     pub flaps: u32,
-    /// What is longer ago is not counted.
+    /// The time window in which entries into Maintenance are counted.
     pub flap_window: Millis,
 }
 
-/// When jobs and workers have failed too often, and what the exit codes of jobs say.
+/// The settings that decide when job keys are blocked and workers quarantined, and what jobs' exit codes declare.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRules {
-    /// The label of a job whose value is its key. Jobs without it have none, and are never blocked.
+    /// The name of the job label that holds the job key. Jobs without this label are never blocked.
     pub job_key: Arc<str>,
-    /// So many workers left dirty by one key block it; 0: never.
+    /// The number of workers that a key's jobs may leave dirty before the key is blocked. 0 disables blocking.
     pub job_key_workers: u32,
-    /// So many different jobs that fail in a row quarantine the worker; 0: never.
+    /// The number of different jobs that must fail in a row on a worker to quarantine it. 0 disables quarantine.
     pub worker_jobs: u32,
-    /// What happened longer ago is not counted.
+    /// The time window in which dirty workers and failed jobs are counted.
     pub window: Millis,
-    /// What a job that ends with this status says of its worker.
+    /// The declaration about its worker that a job makes by exiting with each of these codes.
     pub exit_codes: BTreeMap<u8, Declaration>,
 }
 
-/// When a probe or a step is suspect.
+/// The settings that decide when the circuit breaker of a probe or step opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BreakerRules {
-    /// It is suspect where more than this share of the pool's workers went to Maintenance for it, in permille; 0: never.
+    /// The breaker opens when the probe or step has sent more than this share of the pool's workers to Maintenance, in
+    /// permille. 0 disables the breaker.
     pub share_permille: u32,
-    /// And at least so many.
+    /// The minimum number of failed workers that opens the breaker.
     pub workers: u32,
-    /// What happened longer ago is not counted.
+    /// The time window in which failed workers are counted.
     pub window: Millis,
 }
 
@@ -90,7 +95,8 @@ pub struct FailureOptions {
 }
 
 impl Default for MaintenanceRules {
-    /// Seven waits are the fewest of which one is an hour: 1, 2, 4, 8, 16, 32 and 60 minutes.
+    /// Returns the defaults. Seven retries are the fewest that reach the one-hour delay: 1, 2, 4, 8, 16, 32 and 60
+    /// minutes.
     fn default() -> Self {
         Self {
             retry_after: Millis::mins(1),
@@ -104,8 +110,9 @@ impl Default for MaintenanceRules {
 }
 
 impl Default for FaultRules {
-    /// Three workers: two may be an accident. Ten jobs in a row, since tests are there to fail: where half of a pool's jobs
-    /// fail for reasons of their own, ten in a row on a good worker are one in a thousand.
+    /// Returns the defaults. Blocking takes three workers, because two may be a coincidence. Quarantine takes ten jobs,
+    /// because jobs often fail on their own: even if half of them do, ten failures in a row on a good worker have a
+    /// chance of one in a thousand.
     fn default() -> Self {
         Self {
             job_key: "job-key".into(),
@@ -118,15 +125,16 @@ impl Default for FaultRules {
 }
 
 impl Default for BreakerRules {
-    /// More than half of the pool: of what fails on fewer the workers may well be guilty. Three workers, since two may be an
-    /// accident. An hour, in which every worker of a busy pool is checked.
+    /// Returns the defaults. A check is suspect once it fails on more than half of the pool, since fewer workers may
+    /// really be faulty, and on at least three workers, since two may be a coincidence. An hour is long enough for
+    /// every worker of a busy pool to be checked.
     fn default() -> Self {
         Self { share_permille: 500, workers: 3, window: Millis::hours(1) }
     }
 }
 
 impl MaintenanceRules {
-    /// Finds everything that is wrong with the rules.
+    /// Adds a violation to `violations` for each setting that is out of range.
     pub(crate) fn judge(&self, found: &mut Violations) {
         let (least, most) = (Millis(1), bounds::WINDOW_MAX);
         found.within("maintenance.retry_after", self.retry_after, least, most);
@@ -139,12 +147,12 @@ impl MaintenanceRules {
 }
 
 impl FaultRules {
-    /// The key of a job with these labels: the label's value, where there is one and it is not empty.
+    /// Returns the key of a job with these labels, or `None` if the key label is missing or empty.
     pub fn key_of<'a>(&self, labels: &'a Labels) -> Option<&'a Arc<str>> {
         labels.get(&self.job_key).filter(|key| !key.is_empty())
     }
 
-    /// Finds everything that is wrong with the rules.
+    /// Adds a violation to `violations` for each invalid setting.
     pub(crate) fn judge(&self, found: &mut Violations) {
         if !(1..=bounds::LABEL_BYTES_MAX).contains(&self.job_key.len()) {
             found.add("faults.job_key", "must be the name of a label");
@@ -159,7 +167,7 @@ impl FaultRules {
 }
 
 impl BreakerRules {
-    /// Finds everything that is wrong with the rules.
+    /// Adds a violation to `violations` for each setting that is out of range.
     pub(crate) fn judge(&self, found: &mut Violations) {
         found.at_most("breaker.share_permille", self.share_permille, 1_000_u64);
         if self.workers == 0 {
@@ -168,7 +176,7 @@ impl BreakerRules {
         found.within("breaker.window", self.window, bounds::BREAKER_SLOT, bounds::BREAKER_WINDOW_MAX);
     }
 
-    /// Whether so many workers are too many, of a pool of `living`.
+    /// Returns `true` if `workers` failures open the breaker in a pool with `living` workers that are not Retired.
     pub(crate) const fn trips(&self, workers: u64, living: u64) -> bool {
         let share = self.share_permille as u64;
         share > 0 && workers >= self.workers as u64 && workers * 1_000 > living * share

@@ -1,9 +1,10 @@
-//! What counts against one worker: quarantine, retry backoff, probation and flapping.
+//! Tracks the failures of one worker: quarantine, retry backoff, probation and flapping.
 //!
-//! Invariants
-//! * Only a job that succeeded and whose return was clean takes a worker nearer to the end of its probation. If any lease did,
-//!   a sick worker would be offered again after each job that failed on it.
-//! * A worker is on probation only while it has retries behind it.
+//! # Invariants
+//!
+//! * Only a successful job with a clean return shortens a probation. If every lease did, a faulty worker would be
+//!   offered again after each job that failed on it.
+//! * A worker is on probation only while its retry count is above zero.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,34 +13,37 @@ use crate::lease::{Declaration, JobOutcome};
 use crate::time::{LogTime, Millis};
 use crate::worker::{Cause, MaintenanceReason, Worker};
 
-/// What counts against a worker, beside its retries.
+/// The failures recorded against a worker, other than its retry count.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FailureRecord {
-    /// Different jobs that failed on it since one succeeded: their keys, or where they have none their ids.
+    /// The distinct jobs that have failed on the worker since the last success, identified by job key or else by job
+    /// ID.
     pub failed_jobs: Strikes,
-    /// The failed jobs are held against the worker: it goes to Maintenance instead of Ready, until it is retried or resumed.
+    /// Whether the worker is quarantined for its failed jobs. It then goes to Maintenance instead of Ready until it is
+    /// retried or resumed.
     pub quarantined: bool,
-    /// Leases that must still end well before it counts as recovered; 0: it is not on probation.
+    /// The number of leases that must still succeed before the worker counts as recovered, or 0 if it is not on
+    /// probation.
     pub probation: u32,
-    /// When it went to Maintenance by itself. Each is named by reason and return.
+    /// The times the worker entered Maintenance because of a failure, each named by its reason and return.
     pub outages: Strikes,
-    /// The probes and steps for which it went there.
+    /// The probes and steps that sent the worker to Maintenance.
     pub culprits: Strikes<Culprit>,
 }
 
-/// Why a worker is not retried, though the reason for which it is in Maintenance may pass.
+/// The reason why a worker in Maintenance is not retried automatically, although its fault may be temporary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum NoRetryReason {
-    /// It was tried as often as the pool wants.
+    /// The worker has used all the retries that its pool allows.
     RetriesSpent,
-    /// It failed again before its probation was over.
+    /// The worker failed again during its probation.
     FellInProbation,
-    /// It fails, recovers and fails again.
+    /// The worker has failed and recovered too often.
     Flapping,
 }
 
 impl Worker {
-    /// What counts against it.
+    /// Returns the failures recorded against the worker.
     pub fn failures(&self) -> &FailureRecord {
         static NONE: FailureRecord = FailureRecord {
             failed_jobs: Strikes::new(),
@@ -51,7 +55,7 @@ impl Worker {
         self.rare.as_ref().map_or(&NONE, |rare| &rare.failures)
     }
 
-    /// A holder or its job declares something of it; whether that is new.
+    /// Records a declaration by the worker's holder or job. Returns `true` if the declaration is new.
     pub(crate) fn declare(&mut self, declared: Declaration) -> bool {
         let mark = match declared {
             Declaration::Broken => &mut self.broken,
@@ -75,8 +79,8 @@ impl Worker {
         });
     }
 
-    /// The receipt of its open run was accepted: a retry is followed by probation, and a lease that ended well takes it
-    /// nearer to its end, with which the backoff is reset.
+    /// Updates the probation after the open run's receipt was accepted. A successful retry starts a probation, each
+    /// successful lease shortens it, and its end resets the backoff.
     pub(crate) fn record_recovery(&mut self, rules: &MaintenanceRules, breaker: &BreakerRules, now: LogTime) {
         if self.retries == 0 && self.rare.is_none() {
             return;
@@ -98,7 +102,8 @@ impl Worker {
         });
     }
 
-    /// It goes to Maintenance by itself. A retry that fails belongs to the outage that it was to end.
+    /// Counts a failure that sends the worker to Maintenance toward the flap limit. A failed retry is not counted,
+    /// because it continues the earlier failure.
     pub(crate) fn record_outage(&mut self, reason: &MaintenanceReason, rules: &MaintenanceRules, now: LogTime) {
         let cleaning = self.cleaning().expect("it fails in a cleaning");
         if self.broken || cleaning.cause == Cause::Retry || rules.flaps == 0 {
@@ -108,7 +113,7 @@ impl Worker {
         self.edit_rare(|rare| rare.failures.outages.count(name, now, rules.flap_window));
     }
 
-    /// How long it is in Maintenance before it is cleaned and checked again, or why it is not.
+    /// Returns the delay before the worker's next retry, or the reason why it is not retried.
     pub(crate) fn retry_after(&self, rules: &MaintenanceRules) -> Result<Millis, NoRetryReason> {
         let (failures, retries) = (self.failures(), u32::from(self.retries));
         if failures.outages.reach(rules.flaps) {
@@ -122,13 +127,14 @@ impl Worker {
         }
     }
 
-    /// Resets backoff, probation and flapping.
+    /// Resets the worker's backoff, probation and flap count.
     pub(crate) fn reset_retries(&mut self) {
         self.retries = 0;
         self.edit_rare(|rare| (rare.failures.probation, rare.failures.outages) = (0, Strikes::new()));
     }
 
-    /// An operator resumes it: all is reset but the counts of its pool's breakers, which are not about the worker.
+    /// Clears the worker's failures and declarations when an operator resumes it. The strikes for the pool's circuit
+    /// breakers stay, since they concern the checks rather than the worker.
     pub(crate) fn reset_failures(&mut self) {
         (self.broken, self.do_not_reuse, self.retries) = (false, false, 0);
         self.edit_rare(|rare| {
@@ -136,13 +142,14 @@ impl Worker {
             rare.failures = FailureRecord { culprits, ..FailureRecord::default() };
         });
         if let Some(closed) = &mut self.closed {
-            // The margin keeps a worker from coming and going by itself; its host may not have as much.
+            // Drop the recovery margin too. It exists to stop automatic flapping, and the host may be unable to meet
+            // it.
             closed.missed = Default::default();
         }
     }
 }
 
-/// `first` doubled `times` times, at most `most`.
+/// Returns `first` doubled `times` times, capped at `max`.
 pub(crate) fn backoff(first: Millis, times: u32, most: Millis) -> Millis {
     let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
     Millis(first.0.saturating_mul(factor)).min(most)

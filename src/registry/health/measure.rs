@@ -1,58 +1,61 @@
-//! The measures that can have a bound: their names, their reasons, and on which side of its bound each must be.
+//! The measurements that can have a threshold, with their names, maintenance reasons and threshold directions.
 //!
-//! Invariants
-//! * A measure's bit is its own for ever: it is in the state.
+//! # Invariants
+//!
+//! * A measurement's bit number never changes, because it is stored in the state.
 
 use crate::worker::MaintenanceReason;
 
-/// What can have a bound. The number is its bit in [`MissedThresholds`](crate::failure_policy::MissedThresholds), which is in the state: none is ever given another.
+/// A measurement that can have a threshold. The discriminant is its bit in the stored
+/// [`MissedThresholds`](crate::failure_policy::MissedThresholds), so it must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Measure {
-    /// [`Measures::disk_free_bytes`](super::Measures::disk_free_bytes).
+    /// Free disk space, from [`Measures::disk_free_bytes`](super::Measures::disk_free_bytes).
     DiskFreeBytes = 0,
-    /// [`Measures::disk_free_permille`](super::Measures::disk_free_permille).
+    /// The free share of the disk, from [`Measures::disk_free_permille`](super::Measures::disk_free_permille).
     DiskFreePermille = 1,
-    /// [`Measures::inodes_free_permille`](super::Measures::inodes_free_permille).
+    /// The share of free inodes, from [`Measures::inodes_free_permille`](super::Measures::inodes_free_permille).
     InodesFreePermille = 2,
-    /// [`Measures::memory_available_bytes`](super::Measures::memory_available_bytes).
+    /// Available memory, from [`Measures::memory_available_bytes`](super::Measures::memory_available_bytes).
     MemoryAvailableBytes = 3,
-    /// [`Measures::cpu_pressure_centipercent`](super::Measures::cpu_pressure_centipercent).
+    /// CPU pressure, from [`Measures::cpu_pressure_centipercent`](super::Measures::cpu_pressure_centipercent).
     CpuPressure = 4,
+    /// Runnable tasks per CPU, from
     /// [`Measures::runnable_per_cpu_permille`](super::Measures::runnable_per_cpu_permille).
     RunnablePerCpu = 5,
-    /// [`Measures::clock_skew_ms`](super::Measures::clock_skew_ms).
+    /// Clock skew, from [`Measures::clock_skew_ms`](super::Measures::clock_skew_ms).
     ClockSkew = 6,
-    /// [`Measures::memory_pressure_centipercent`](super::Measures::memory_pressure_centipercent).
+    /// Memory pressure, from [`Measures::memory_pressure_centipercent`](super::Measures::memory_pressure_centipercent).
     MemoryPressure = 7,
-    /// [`Measures::io_pressure_centipercent`](super::Measures::io_pressure_centipercent).
+    /// IO pressure, from [`Measures::io_pressure_centipercent`](super::Measures::io_pressure_centipercent).
     IoPressure = 8,
-    /// [`Measures::swap_used_permille`](super::Measures::swap_used_permille).
+    /// Swap usage, from [`Measures::swap_used_permille`](super::Measures::swap_used_permille).
     SwapUsed = 9,
-    /// [`Measures::read_only`](super::Measures::read_only).
+    /// Whether the file system is read-only, from [`Measures::read_only`](super::Measures::read_only).
     ReadOnly = 10,
-    /// [`Measures::oom_kills_host`](super::Measures::oom_kills_host).
+    /// OOM kills on the host, from [`Measures::oom_kills_host`](super::Measures::oom_kills_host).
     OomKillsHost = 11,
-    /// [`Measures::oom_kills_worker`](super::Measures::oom_kills_worker).
+    /// OOM kills in the worker, from [`Measures::oom_kills_worker`](super::Measures::oom_kills_worker).
     OomKillsWorker = 12,
-    /// [`Measures::round_trip_ms`](super::Measures::round_trip_ms).
+    /// The round-trip time to a replica, from [`Measures::round_trip_ms`](super::Measures::round_trip_ms).
     RoundTrip = 13,
 }
 
-/// On which side of its bound a measure must be.
+/// Whether a threshold is a minimum or a maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// At the bound or above it; `most` is the highest there can be.
+    /// The measurement must be at or above the threshold.
     AtLeast {
-        /// A stricter bound above it could never be met.
+        /// The highest possible value, which caps the threshold when the recovery margin is added.
         most: u64,
     },
-    /// At the bound or below it.
+    /// The measurement must be at or below the threshold.
     AtMost,
 }
 
 impl Measure {
-    /// All of them, in the order in which they are judged: the first that is missed gives the reason.
+    /// All measurements in evaluation order. The first one that fails determines the maintenance reason.
     pub const ALL: [Self; 14] = [
         Self::ReadOnly,
         Self::DiskFreeBytes,
@@ -70,7 +73,7 @@ impl Measure {
         Self::RoundTrip,
     ];
 
-    /// Its name, with its unit.
+    /// Returns the measurement's name, including its unit.
     pub const fn name(self) -> &'static str {
         match self {
             Self::DiskFreeBytes => "disk free bytes",
@@ -90,7 +93,7 @@ impl Measure {
         }
     }
 
-    /// Where a worker goes that misses it.
+    /// Returns the maintenance reason for a worker that misses this measurement's threshold.
     pub(crate) const fn reason(self) -> MaintenanceReason {
         match self {
             Self::DiskFreeBytes | Self::DiskFreePermille => MaintenanceReason::DiskLow,
@@ -137,8 +140,8 @@ impl Side {
         }
     }
 
-    /// The bound for a measure that missed it. Rounded to the strict side, so that a margin makes a difference to small
-    /// bounds too.
+    /// Tightens `bound` by the recovery margin. It rounds in the strict direction, so that the margin affects small
+    /// thresholds too.
     pub(crate) fn stricter(self, bound: u64, margin_permille: u32) -> u64 {
         let (bound, margin) = (u128::from(bound), u128::from(margin_permille));
         let strict = match self {
