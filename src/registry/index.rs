@@ -255,12 +255,12 @@ impl Index {
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
         let mut all = all.peekable();
         while let Some(pool_id) = all.peek().map(|(id, _)| id.pool.clone()) {
-            let pool = self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers of no pool {pool_id}"))?;
+            let pool = self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers belong to unknown pool {pool_id}"))?;
             let (mut free, mut idle): (BTreeMap<u32, Vec<_>>, _) = (BTreeMap::new(), Vec::new());
             while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
                 let keys = IndexKeys::of(worker);
                 let class = pool.classes.get_mut(&keys.class);
-                let class = class.ok_or_else(|| format!("worker {id} of no class {}", keys.class))?;
+                let class = class.ok_or_else(|| format!("worker {id} has unknown class {}", keys.class))?;
                 class.members += 1;
                 class.counts[keys.kind as usize] += 1;
                 pool.count(id, &keys);

@@ -136,7 +136,7 @@ impl StateLoader {
     fn worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {
-            return Err(RowError("key is not the worker's".into()));
+            return Err(RowError("the key does not match the worker's ID".into()));
         }
         if let Some(pool) = self.state.pools.known(&worker.id.pool) {
             worker.id.pool = pool.clone();
@@ -192,7 +192,7 @@ impl State {
             }
         }
         for ((pool, number), labels) in self.classes.iter() {
-            let pool = index.pools.get_mut(pool).ok_or_else(|| format!("class {number} of no pool {pool}"))?;
+            let pool = index.pools.get_mut(pool).ok_or_else(|| format!("class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
         for (id, agent) in self.agents.iter() {
@@ -202,7 +202,7 @@ impl State {
         }
         index.fill(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
-            let worker = self.workers.get(id).ok_or_else(|| format!("caches of no worker {id}"))?;
+            let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;
             if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
@@ -213,7 +213,7 @@ impl State {
         }
         for (id, waiter) in self.waiters.iter() {
             if !index.pools.contains_key(&waiter.pool) {
-                return Err(format!("waiter {id} of no pool {}", waiter.pool));
+                return Err(format!("waiter {id} belongs to unknown pool {}", waiter.pool));
             }
             index.add_waiter(waiter, self.requested_count(*id));
         }
@@ -222,7 +222,7 @@ impl State {
         }
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {
-                return Err(format!("job key {} of no pool {}", id.1, id.0));
+                return Err(format!("job key {} belongs to unknown pool {}", id.1, id.0));
             }
             index.add_job_key(id, row);
         }

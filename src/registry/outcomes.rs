@@ -96,12 +96,12 @@ impl Outcomes {
     fn point(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
         match id {
             RequestId::Numbered { seq, .. } => {
-                let client = client.expect("who has outcomes has a row") as usize;
+                let client = client.expect("a client with outcomes has a row") as usize;
                 if self.numbers.len() <= client {
                     self.numbers.resize_with(client + 1, VecDeque::new);
                 }
                 let numbers = &mut self.numbers[client];
-                let place = place(numbers, *seq).expect_err("none is remembered");
+                let place = place(numbers, *seq).expect_err("the request has no recorded outcome yet");
                 numbers.insert(place, (*seq, at));
             }
             RequestId::Named(name) => drop(self.named.insert(name.clone(), at)),
@@ -203,12 +203,12 @@ impl Outcomes {
         for (at, slot) in self.rows.iter() {
             let id = &slot.key;
             if self.find(client(id), id) != Some(at) || self.ends.get(at) != slot.value.lives_until {
-                return Err(format!("the outcome of {id} is not found, or has another end"));
+                return Err(format!("the outcome of {id} cannot be looked up or has the wrong expiry time"));
             }
         }
         let found = self.numbers.iter().map(VecDeque::len).sum::<usize>() + self.named.len();
         if found != self.len() {
-            return Err("outcomes are found that are gone".into());
+            return Err("the index refers to deleted outcomes".into());
         }
         self.ends.check(now, |at| self.rows.get(at).map(|slot| slot.key.clone()))
     }
