@@ -107,7 +107,7 @@ pub(crate) struct Miss {
     /// Whether the measurement is missing from the receipt.
     pub(crate) unmeasured: bool,
     /// A description of the failure, which is stored as evidence.
-    pub(crate) words: String,
+    pub(crate) description: String,
 }
 
 impl Measures {

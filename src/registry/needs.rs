@@ -31,7 +31,7 @@ pub(crate) enum Absence {
     /// The worker is in Maintenance and will not be retried.
     Failed,
     /// An operator took the worker out of service.
-    Ordered,
+    ByOperator,
 }
 
 impl Absence {
@@ -219,7 +219,7 @@ impl State {
         let (kind, subject, count) = match absence {
             Absence::Silent(agent) => (NeedKind::AgentSilent, agent.0.clone(), workers.len() as u64),
             Absence::Failed => (NeedKind::WorkersOutOfService, Arc::from(""), workers.len() as u64),
-            Absence::Ordered => {
+            Absence::ByOperator => {
                 let long_ago = self.log_time() - FORGOTTEN_AFTER;
                 let forgotten = workers.iter().take_while(|(since, _)| *since < long_ago).count() as u64;
                 (NeedKind::WorkersHeldBack, Arc::from(""), forgotten)

@@ -145,7 +145,7 @@ fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Evaluation {
     } else {
         Verdict::Unhealthy(miss.measure.reason())
     };
-    Evaluation { verdict, evidence: Some(Evidence::new(miss.words)), culprit: None, missed: criteria.missed }
+    Evaluation { verdict, evidence: Some(Evidence::new(miss.description)), culprit: None, missed: criteria.missed }
 }
 
 /// Returns the receipt's bytes for storage, with each evidence text truncated to the size limit.
