@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::id::{PoolId, WorkerId};
 use crate::job::HOST_LABEL;
-use crate::queue::{Demand, Outlook, Wanting, coming};
+use crate::queue::{Demand, Outlook, Wanting, count_in_service};
 use crate::selector::Selector;
 use crate::sharing::Team;
 use crate::sharing::usage::Usage;
@@ -77,7 +77,7 @@ impl State {
         for class in index.classes.values() {
             let Some(host) = class.labels.get(HOST_LABEL) else { continue };
             let workers = class.free.len() as u64;
-            if coming(&class.counts) > workers || !class.wait_keys.is_empty() {
+            if count_in_service(&class.counts) > workers || !class.wait_keys.is_empty() {
                 needed.insert(host);
             } else if workers > 0 {
                 let sampled = class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
@@ -131,7 +131,7 @@ impl Outlook {
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let at_once = self.yielding(fitting) + fitting.workers[StateKind::Available as usize] + added;
-            let (waiting, workers) = (wanted.workers.saturating_sub(at_once), coming(&fitting.workers) + added);
+            let (waiting, workers) = (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
             short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
         }
         let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);

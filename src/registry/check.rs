@@ -31,7 +31,7 @@ impl State {
         ensure(built == self.index, || {
             format!("indexes differ from the tables:\nbuilt {built:?}\nkept  {:?}", self.index)
         })?;
-        let recomputed = Digest(self.sum_anew().to_be_bytes());
+        let recomputed = Digest(self.recompute_sum().to_be_bytes());
         ensure(recomputed == self.digest(), || "the digest differs from the rows".into())?;
         self.deadlines.check(self.log_time(), |slot| self.workers.key_in(slot).cloned())?;
         self.check_group()?;

@@ -25,7 +25,7 @@ use crate::time::LogTime;
 /// The version of the frame encoding.
 const FORMAT: u8 = 1;
 /// The maximum size of a frame's header, which precedes its requests.
-const HEAD_BYTES: usize = 48;
+const HEADER_BYTES_MAX: usize = 48;
 /// The bytes to preallocate per request. This is enough for an acquire or a return; a report needs more.
 const REQUEST_BYTES: usize = 256;
 
@@ -68,7 +68,7 @@ pub struct EncodedRequests {
 }
 
 /// The header of a frame: term, stamp, wall-clock time, gap flag and request count.
-type Head = (u64, LogTime, u64, bool, u64);
+type Header = (u64, LogTime, u64, bool, u64);
 
 /// The metadata that lets the registry recognize a retried request and execute it only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,7 +104,7 @@ pub enum FrameError {
 impl Frame {
     /// Encodes the frame.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + self.requests.len() * REQUEST_BYTES);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + self.requests.len() * REQUEST_BYTES);
         bytes.push(FORMAT);
         append(self, &mut bytes);
         bytes
@@ -113,9 +113,9 @@ impl Frame {
     /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
-        let head: Head = (term, stamp, wall_ms, gap, count as u64);
+        let head: Header = (term, stamp, wall_ms, gap, count as u64);
         let size: usize = requests.iter().map(EncodedRequests::size).sum();
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + size);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + size);
         bytes.push(FORMAT);
         append(&head, &mut bytes);
         requests.iter().for_each(|requests| bytes.extend_from_slice(&requests.bytes));
@@ -140,11 +140,11 @@ impl Frame {
     }
 
     fn read(from: &mut &[u8]) -> postcard::Result<Self> {
-        let (term, stamp, wall_ms, gap, count): Head = read(from)?;
-        let mut shared = Shared::default();
+        let (term, stamp, wall_ms, gap, count): Header = read(from)?;
+        let mut cache = DecodeCache::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
-            requests.push(Request::read(from, &mut shared)?);
+            requests.push(Request::read(from, &mut cache)?);
         }
         Ok(Self { term, stamp, wall_ms, gap, requests })
     }
@@ -166,7 +166,7 @@ impl Frame {
 /// Returns the request count of an encoded frame and the bytes of its requests.
 fn split(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FORMAT, body) = bytes.split_first()? else { return None };
-    let (head, requests): (Head, &[u8]) = postcard::take_from_bytes(body).ok()?;
+    let (head, requests): (Header, &[u8]) = postcard::take_from_bytes(body).ok()?;
     Some((usize::try_from(head.4).ok()?, requests))
 }
 
@@ -216,14 +216,14 @@ impl EncodedRequests {
 
 /// The allocations that the requests of a frame share during decoding.
 #[derive(Default)]
-struct Shared {
+struct DecodeCache {
     /// A small cache of recently decoded names, indexed by length and last byte.
     names: [Option<Arc<str>>; 16],
     /// A copy of the frame's bytes from its first receipt on, which all its receipts point into.
     receipts: Option<Arc<[u8]>>,
 }
 
-impl Shared {
+impl DecodeCache {
     fn receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
         let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
         EncodedReceipt::read(from, buffer.clone())
@@ -241,20 +241,20 @@ impl Shared {
 }
 
 impl Request {
-    fn read(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<Self> {
-        let mark = if read(from)? { Some(read_mark(from, shared)?) } else { None };
+    fn read(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Self> {
+        let mark = if read(from)? { Some(read_mark(from, cache)?) } else { None };
         let whole = *from;
         let command = match read::<u8>(from)? {
-            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, shared)?)),
+            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, cache)?)),
             BEGIN_RETURN => {
-                let worker = read_worker(from, shared)?;
+                let worker = read_worker(from, cache)?;
                 let (job, epoch, secret, outcome, exit_code) = read(from)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
             COMPLETE_CLEANING => {
-                let worker = read_worker(from, shared)?;
+                let worker = read_worker(from, cache)?;
                 let (run, session) = read(from)?;
-                Command::CompleteCleaning { worker, run, session, receipt: shared.receipt(from)? }
+                Command::CompleteCleaning { worker, run, session, receipt: cache.receipt(from)? }
             }
             _ => {
                 *from = whole;
@@ -276,9 +276,9 @@ impl Request {
     }
 }
 
-fn read_mark(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<RequestMark> {
+fn read_mark(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
     let id = match read::<u8>(from)? {
-        0 => RequestId::Numbered { client: ClientId(shared.name(from)?), seq: read(from)? },
+        0 => RequestId::Numbered { client: ClientId(cache.name(from)?), seq: read(from)? },
         1 => RequestId::Named(read::<&str>(from)?.into()),
         _ => return Err(postcard::Error::DeserializeBadEnum),
     };
@@ -286,14 +286,14 @@ fn read_mark(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<RequestM
     Ok(RequestMark { id, identity, not_after, retry, answered_below })
 }
 
-fn read_worker(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(shared.name(from)?), name: read::<&str>(from)?.into() })
+fn read_worker(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(cache.name(from)?), name: read::<&str>(from)?.into() })
 }
 
-fn read_acquire(from: &mut &[u8], shared: &mut Shared) -> postcard::Result<AcquireWorker> {
-    let pool = PoolId(shared.name(from)?);
+fn read_acquire(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
+    let pool = PoolId(cache.name(from)?);
     let (selector, name, job, job_labels) = read(from)?;
-    let holder = shared.name(from)?;
+    let holder = cache.name(from)?;
     let (secret, ttl, wait, priority) = read(from)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_two_forms_of_the_grace_agree() {
+    fn due_until_is_the_inverse_of_due_at() {
         for log_time in (0..60_000).step_by(500).map(LogTime) {
             let group = Group { log_time, held_until: LogTime(30_000), ..Group::default() };
             for deadline in (0..60_000).step_by(500).map(LogTime) {

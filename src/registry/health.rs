@@ -166,14 +166,14 @@ impl Thresholds {
                     Some((true, format!("{name} was not measured")))
                 }
                 Some(measured) => {
-                    let misses = !side.keeps(measured, bound);
+                    let misses = !side.is_within(measured, bound);
                     missed.set(measure, misses);
                     let because = if self.of(measure) == Some(bound) { "" } else { " again" };
-                    misses.then(|| (false, format!("{name} {measured}, wanted {} {bound}{because}", side.words())))
+                    misses.then(|| (false, format!("{name} {measured}, wanted {} {bound}{because}", side.description())))
                 }
             };
-            if let (None, Some((unmeasured, words))) = (&first, miss) {
-                first = Some(Miss { measure, unmeasured, words });
+            if let (None, Some((unmeasured, description))) = (&first, miss) {
+                first = Some(Miss { measure, unmeasured, description });
             }
         }
         Assessment { first, missed }

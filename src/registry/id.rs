@@ -37,13 +37,13 @@ pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::
 
 /// Compares two strings for equality, checking the pointers first because rows and commands usually share their names.
 #[inline]
-fn same(one: &Arc<str>, other: &Arc<str>) -> bool {
+fn arc_str_eq(one: &Arc<str>, other: &Arc<str>) -> bool {
     Arc::ptr_eq(one, other) || **one == **other
 }
 
 /// Orders two strings, checking the pointers first.
 #[inline]
-fn order(one: &Arc<str>, other: &Arc<str>) -> Ordering {
+fn arc_str_cmp(one: &Arc<str>, other: &Arc<str>) -> Ordering {
     if Arc::ptr_eq(one, other) { Ordering::Equal } else { one.cmp(other) }
 }
 
@@ -56,7 +56,7 @@ macro_rules! text_id {
         impl PartialEq for $name {
             #[inline]
             fn eq(&self, other: &Self) -> bool {
-                same(&self.0, &other.0)
+                arc_str_eq(&self.0, &other.0)
             }
         }
 
@@ -70,7 +70,7 @@ macro_rules! text_id {
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
-                order(&self.0, &other.0)
+                arc_str_cmp(&self.0, &other.0)
             }
         }
 
@@ -234,7 +234,7 @@ impl WorkerId {
 impl PartialEq for WorkerId {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        same(&self.name, &other.name) && self.pool == other.pool
+        arc_str_eq(&self.name, &other.name) && self.pool == other.pool
     }
 }
 
@@ -248,7 +248,7 @@ impl PartialOrd for WorkerId {
 impl Ord for WorkerId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        self.pool.cmp(&other.pool).then_with(|| order(&self.name, &other.name))
+        self.pool.cmp(&other.pool).then_with(|| arc_str_cmp(&self.name, &other.name))
     }
 }
 

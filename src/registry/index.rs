@@ -14,7 +14,7 @@ use crate::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, slot};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, SessionId, WaiterId, WorkerId};
 use crate::limits;
 use crate::needs::Absence;
-use crate::queue::coming;
+use crate::queue::count_in_service;
 use crate::selector::Labels;
 use crate::sharing::index::ShareIndex;
 use crate::time::LogTime;
@@ -457,8 +457,8 @@ impl PoolIndex {
     /// Returns the number of additional idle checks that may start. The total is limited to 5% of the workers that are
     /// not Retired, but at least one.
     pub(crate) fn idle_room(&self) -> u64 {
-        let most = (self.living() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
-        most.saturating_sub(self.idle_checking)
+        let limit = (self.living() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
+        limit.saturating_sub(self.idle_checking)
     }
 
     /// Returns the number of workers that are not Retired.
@@ -509,20 +509,20 @@ impl PoolIndex {
     pub(crate) fn first_in_turn(&self, key: &QueueKey) -> Option<Place> {
         let queue = self.wait_queues.get(key)?;
         let count = u64::from(key.1);
-        queue.waiters.first().copied().filter(|_| count == 1 || self.has_coming(queue, count))
+        queue.waiters.first().copied().filter(|_| count == 1 || self.has_in_service(queue, count))
     }
 
     /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
     pub(crate) fn lacks_one(&self, key: &QueueKey) -> bool {
         let (queue, count) = (self.wait_queues.get(key), u64::from(key.1));
-        queue.is_some_and(|queue| count > 1 && !self.has_coming(queue, count) && self.has_coming(queue, count - 1))
+        queue.is_some_and(|queue| count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1))
     }
 
     /// Returns `true` if at least `count` of the workers that match a queue are free, leased or being cleaned.
-    fn has_coming(&self, queue: &WaitQueue, count: u64) -> bool {
+    fn has_in_service(&self, queue: &WaitQueue, count: u64) -> bool {
         let mut found = 0;
         queue.classes.iter().filter_map(|number| self.classes.get(number)).any(|class| {
-            found += coming(&class.counts);
+            found += count_in_service(&class.counts);
             found >= count
         })
     }

@@ -25,7 +25,7 @@ pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 pub const RESULT_LABEL: &str = "job-result";
 
 /// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.
-const UNREAD: u8 = 141;
+const SIGPIPE_EXIT_CODE: u8 = 141;
 
 /// The record of an ended job. It is written when the lease ends, and trimmed with the return that follows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,22 +81,22 @@ pub enum JobEnd {
 impl JobEnd {
     /// Determines how a job ended if no operator stopped it. `reported` is the holder's outcome and exit code, and
     /// `has_session` says whether the worker's agent is connected.
-    pub(crate) fn of(lease: &Lease, cause: Cause, told: (Option<JobOutcome>, Option<u8>), is_served: bool) -> Self {
+    pub(crate) fn of(lease: &Lease, cause: Cause, reported: (Option<JobOutcome>, Option<u8>), has_session: bool) -> Self {
         match lease.job_labels.get(RESULT_LABEL).filter(|_| cause == Cause::Returned).map(|result| &**result) {
             Some("failed") => return Self::Failed,
             Some("cancelled") => return Self::Stopped { actor: lease.holder.clone(), reason: "cancelled".into() },
             _ => {}
         }
-        match (cause, told) {
+        match (cause, reported) {
             (_, (Some(JobOutcome::NotStarted), _)) => {
                 Self::Stopped { actor: lease.holder.clone(), reason: "nothing was started".into() }
             }
-            (Cause::Returned, (Some(JobOutcome::Success), Some(0 | UNREAD))) => Self::Succeeded,
+            (Cause::Returned, (Some(JobOutcome::Success), Some(0 | SIGPIPE_EXIT_CODE))) => Self::Succeeded,
             (Cause::Returned, (Some(JobOutcome::DoNotReuse), Some(0))) => Self::Succeeded,
             (Cause::Returned, (_, Some(_))) => Self::Failed,
             _ if lease.interrupted => Self::Lost,
             (Cause::Returned, (Some(JobOutcome::Success | JobOutcome::DoNotReuse), None)) => Self::Succeeded,
-            _ if !is_served => Self::Lost,
+            _ if !has_session => Self::Lost,
             (Cause::Returned, _) => Self::Failed,
             _ => Self::Expired,
         }
@@ -157,8 +157,8 @@ impl State {
     /// Returns the visit with this secret if it is still valid. A visit does not carry over to an account that was
     /// recreated under the same name.
     pub fn visit(&self, (worker, epoch): (&WorkerId, Token), secret: &SecretHash, now: LogTime) -> Option<&Visit> {
-        let is_meant = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
-        let visit = self.visits(worker).iter().find(is_meant)?;
+        let is_match = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
+        let visit = self.visits(worker).iter().find(is_match)?;
         let account = self.account(&visit.visitor.account)?;
         let is_same = account.made.revision <= visit.began.revision;
         (is_same && !account.has_expired(now) && !visit.is_over(now)).then_some(visit)

@@ -39,12 +39,12 @@ impl StateLoader {
     /// run that does not follow its return.
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let tag = *key.first().ok_or(LoadError::UnknownTable(None))?;
-        let taken = match self.state.cold.load(key, value, &self.state.workers) {
-            Some(taken) => taken.map(|()| 0),
-            None => self.hot(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
+        let loaded_row = match self.state.cold.load(key, value, &self.state.workers) {
+            Some(loaded_row) => loaded_row.map(|()| 0),
+            None => self.load_hot_row(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
         };
-        let moved = taken.map_err(|error| LoadError::Malformed { table: tag, error })?;
-        self.state.sum = self.state.sum.wrapping_add(moved);
+        let digest_delta = loaded_row.map_err(|error| LoadError::Malformed { table: tag, error })?;
+        self.state.sum = self.state.sum.wrapping_add(digest_delta);
         Ok(())
     }
 
@@ -67,7 +67,7 @@ impl StateLoader {
 
     /// Loads a row of an in-memory table and returns its contribution to the digest. Returns `None` if the table is
     /// unknown.
-    fn hot(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
+    fn load_hot_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
         let (row, mut parts) = ((key, value), KeyParts(&key[1..]));
         let is = |table: Tag| tag == table as u8;
@@ -233,7 +233,7 @@ impl State {
     }
 
     /// Recomputes the sum of all row hashes from scratch.
-    pub(crate) fn sum_anew(&self) -> u128 {
+    pub(crate) fn recompute_sum(&self) -> u128 {
         let others = [self.outcomes.sum(), self.cold.sum(&self.workers)];
         each_table!(self, sum()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }

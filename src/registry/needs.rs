@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AgentId, PoolId, WorkerId};
-use crate::queue::coming;
+use crate::queue::count_in_service;
 use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::waiter::WaitKey;
@@ -39,12 +39,12 @@ impl Absence {
     pub(crate) fn of(worker: &Worker) -> Option<(Self, LogTime)> {
         match &worker.state {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
-            WorkerState::Maintenance(rests) => match (&rests.audit, rests.retry_at) {
-                (Some(audit), _) => Some((Self::Ordered, audit.at)),
+            WorkerState::Maintenance(maintenance) => match (&maintenance.audit, maintenance.retry_at) {
+                (Some(audit), _) => Some((Self::ByOperator, audit.at)),
                 (None, None) => Some((Self::Failed, worker.entered.at)),
                 (None, Some(_)) => None,
             },
-            WorkerState::Ready { .. } => worker.cordon.as_ref().map(|audit| (Self::Ordered, audit.at)),
+            WorkerState::Ready { .. } => worker.cordon.as_ref().map(|audit| (Self::ByOperator, audit.at)),
             WorkerState::Cleaning(..)
             | WorkerState::Available { .. }
             | WorkerState::Busy(..)
@@ -170,7 +170,7 @@ impl State {
         for ((key, several), queue) in &index.wait_queues {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
             let (count, wanted) = (queue.waiters.len() as u64, u64::from(*several));
-            if coming(&self.fitting_workers(pool, index, (key, queue))) >= wanted {
+            if count_in_service(&self.fitting_workers(pool, index, (key, queue))) >= wanted {
                 // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
                 // limit.
                 let share = self.index.shares.get(pool);
@@ -196,10 +196,10 @@ impl State {
             }
         }
         // A free worker that matches an eligible waiter is reserved for a multi-worker acquire, so it is not spare.
-        let to_spare = index.classes.values().any(|class| {
+        let has_spare = index.classes.values().any(|class| {
             !class.free.is_empty() && class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none())
         });
-        if served > 0 && !to_spare {
+        if served > 0 && !has_spare {
             found.push(Need {
                 kind: NeedKind::PoolTooSmall,
                 pool: pool.clone(),
@@ -227,16 +227,16 @@ impl State {
         };
         let alone = (count == 1 && kind != NeedKind::AgentSilent).then(|| WorkerId::new(pool.clone(), name.clone()));
         let subject = alone.as_ref().map_or(subject, |worker| worker.name.clone());
-        let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(why).unwrap_or_default();
+        let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(absence_detail).unwrap_or_default();
         let since = Some(*since);
         (count > 0).then(|| Need { kind, pool: pool.clone(), subject, detail, worker: alone, count, since })
     }
 }
 
 /// Returns the reason why a worker is out of service.
-fn why(worker: &Worker) -> Detail {
+fn absence_detail(worker: &Worker) -> Detail {
     let (audit, reason) = match &worker.state {
-        WorkerState::Maintenance(rests) => (rests.audit.as_ref(), Some(&rests.reason)),
+        WorkerState::Maintenance(maintenance) => (maintenance.audit.as_ref(), Some(&maintenance.reason)),
         _ => (worker.cordon.as_deref(), None),
     };
     let reason = reason.map_or(Detail::Nothing, |reason| Detail::Reason(reason.clone()));

@@ -26,26 +26,26 @@ use crate::table::RowHash;
 use crate::time::LogTime;
 
 /// The sequence numbers of one client's recorded requests in ascending order, each with the slot of its outcome.
-type Numbers = VecDeque<(u64, u32)>;
+type SequenceSlots = VecDeque<(u64, u32)>;
 
 /// The recorded outcomes of requests. A client is identified by the slot of its row, which is stable while it has
 /// outcomes.
 #[derive(Debug, Clone)]
 pub(crate) struct Outcomes {
     rows: Slots<RequestId, OutcomeRow>,
-    numbers: Vec<Numbers>,
+    numbers: Vec<SequenceSlots>,
     named: BTreeMap<Arc<str>, u32>,
     /// The expiry times of the outcomes that have one.
     ends: DeadlineIndex<RequestId>,
 }
 
 /// Searches a client's list for `seq`, returning its position or where it would be inserted, like `binary_search`.
-fn place(numbers: &Numbers, seq: u64) -> Result<usize, usize> {
+fn position(numbers: &SequenceSlots, seq: u64) -> Result<usize, usize> {
     let Some((newest, _)) = numbers.back() else { return Err(0) };
     let Some(behind) = newest.checked_sub(seq) else { return Err(numbers.len()) };
-    let without_gaps = (numbers.len() as u64 - 1).checked_sub(behind).map(|place| place as usize);
-    match without_gaps.filter(|place| numbers[*place].0 == seq) {
-        Some(place) => Ok(place),
+    let without_gaps = (numbers.len() as u64 - 1).checked_sub(behind).map(|position| position as usize);
+    match without_gaps.filter(|position| numbers[*position].0 == seq) {
+        Some(position) => Ok(position),
         None => numbers.binary_search_by_key(&seq, |(seq, _)| *seq),
     }
 }
@@ -68,7 +68,7 @@ impl Outcomes {
         match id {
             RequestId::Numbered { seq, .. } => {
                 let numbers = self.numbers.get(client? as usize)?;
-                place(numbers, *seq).ok().map(|place| numbers[place].1)
+                position(numbers, *seq).ok().map(|position| numbers[position].1)
             }
             RequestId::Named(name) => self.named.get(name).copied(),
         }
@@ -89,11 +89,11 @@ impl Outcomes {
         let end = row.lives_until;
         let at = self.rows.add(id.clone(), row);
         self.ends.set(at, || id.clone(), end, now);
-        self.point(client, &id, at);
+        self.index_outcome(client, &id, at);
     }
 
     /// Indexes the outcome in slot `at` under its request ID.
-    fn point(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
+    fn index_outcome(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
         match id {
             RequestId::Numbered { seq, .. } => {
                 let client = client.expect("a client with outcomes has a row") as usize;
@@ -101,8 +101,8 @@ impl Outcomes {
                     self.numbers.resize_with(client + 1, VecDeque::new);
                 }
                 let numbers = &mut self.numbers[client];
-                let place = place(numbers, *seq).expect_err("the request has no recorded outcome yet");
-                numbers.insert(place, (*seq, at));
+                let position = position(numbers, *seq).expect_err("the request has no recorded outcome yet");
+                numbers.insert(position, (*seq, at));
             }
             RequestId::Named(name) => drop(self.named.insert(name.clone(), at)),
         }
@@ -130,12 +130,12 @@ impl Outcomes {
         let numbers = client.and_then(|client| self.numbers.get_mut(client as usize));
         let at = match id {
             RequestId::Numbered { seq, .. } => numbers.and_then(|numbers| {
-                let place = place(numbers, *seq).ok()?;
-                numbers.remove(place).map(|(_, at)| at)
+                let position = position(numbers, *seq).ok()?;
+                numbers.remove(position).map(|(_, at)| at)
             }),
             RequestId::Named(name) => self.named.remove(name),
         };
-        at.inspect(|at| self.remove_retired_worker(*at)).is_some()
+        at.inspect(|at| self.remove_slot(*at)).is_some()
     }
 
     /// Removes the outcomes of a client's requests below `seq`, and returns their number.
@@ -144,13 +144,13 @@ impl Outcomes {
         while let Some(numbers) = self.numbers.get_mut(client as usize)
             && let Some((_, at)) = numbers.pop_front_if(|(first, _)| *first < seq)
         {
-            self.remove_retired_worker(at);
+            self.remove_slot(at);
             removed += 1;
         }
         removed
     }
 
-    fn remove_retired_worker(&mut self, at: u32) {
+    fn remove_slot(&mut self, at: u32) {
         if let Some(slot) = self.rows.get(at) {
             self.ends.set(at, || slot.key.clone(), LogTime::MAX, LogTime(0));
         }
@@ -161,7 +161,7 @@ impl Outcomes {
     pub(crate) fn forget_client(&mut self, client: u32) {
         if let Some(numbers) = self.numbers.get_mut(client as usize) {
             assert!(numbers.is_empty(), "a client is forgotten after its requests");
-            *numbers = Numbers::new();
+            *numbers = SequenceSlots::new();
         }
     }
 
@@ -191,7 +191,7 @@ impl Outcomes {
             if matches!(id, RequestId::Numbered { .. }) && client.is_none() {
                 return Err(format!("the outcome of {id} has no client"));
             }
-            self.point(client, &id, at);
+            self.index_outcome(client, &id, at);
         }
         self.ends = DeadlineIndex::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
         Ok(())

@@ -205,7 +205,7 @@ impl PoolSpec {
         if self.placement.cache_bytes.is_some_and(|bytes| bytes < bounds::CACHE_BYTES_MIN) {
             found.add("cache_bytes", "must be at least 1 MiB");
         }
-        self.placement.sharing.judge(&mut found);
+        self.placement.sharing.validate(&mut found);
         found.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
         found.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
         self.cleaning_violations(&mut found);
@@ -215,7 +215,7 @@ impl PoolSpec {
         if let Some(idle_check) = self.idle_check {
             found.within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
         }
-        self.maintenance.judge(&mut found);
+        self.maintenance.validate(&mut found);
         if self.reuse.max_uses == Some(0) {
             found.add("reuse.max_uses", "must be at least 1");
         }
@@ -225,8 +225,8 @@ impl PoolSpec {
         found.within("retention.lost", self.retention.lost, least, bounds::AGE_MAX);
         found.within("retention.retired", self.retention.retired, least, bounds::AGE_MAX);
         found.within("retention.hold_max_age", self.retention.hold_max_age, least, bounds::AGE_MAX);
-        self.faults.judge(&mut found);
-        self.breaker.judge(&mut found);
+        self.faults.validate(&mut found);
+        self.breaker.validate(&mut found);
         found.0
     }
 

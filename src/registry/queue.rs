@@ -36,16 +36,16 @@ impl Fitting {
     /// Whether fewer than `count` of them are in use, being cleaned or free: unless something changes, who wants so many at
     /// once is not served.
     pub fn is_stuck(&self, count: u32) -> bool {
-        coming(&self.workers) < u64::from(count)
+        count_in_service(&self.workers) < u64::from(count)
     }
 }
 
 /// States of workers that will be on offer without anybody's doing: free, in use or being cleaned.
-pub(crate) const COMING: [StateKind; 3] = [StateKind::Cleaning, StateKind::Available, StateKind::Busy];
+pub(crate) const IN_SERVICE_STATES: [StateKind; 3] = [StateKind::Cleaning, StateKind::Available, StateKind::Busy];
 
 /// How many of these workers are in one of those states.
-pub(crate) fn coming(workers: &[u64; 7]) -> u64 {
-    COMING.into_iter().map(|kind| workers[kind as usize]).sum()
+pub(crate) fn count_in_service(workers: &[u64; 7]) -> u64 {
+    IN_SERVICE_STATES.into_iter().map(|kind| workers[kind as usize]).sum()
 }
 
 /// A waiter, and how many workers it wants.
@@ -297,7 +297,7 @@ impl Outlook {
         let by_way = (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.notice);
         let rivals = others().filter(|other| !other.party.makes_way);
         let in_turn =
-            (is_served && wanted.work > 0).then(|| expected((own.has, wanted), rivals, coming(&fitting.workers)));
+            (is_served && wanted.work > 0).then(|| expected((own.has, wanted), rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(by_way)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
         let others = first.into_iter().take(RIVALS_NAMED).map(|(rival, _)| rival).collect();

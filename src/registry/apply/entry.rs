@@ -13,7 +13,7 @@ use crate::id::{JobId, PoolId, Revision, SessionId, Token, WorkerId};
 use crate::limits;
 use crate::plan::Evidence;
 use crate::pool::{Pool, PoolSpec};
-use crate::queue::COMING;
+use crate::queue::IN_SERVICE_STATES;
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::time::{LogTime, Moment};
@@ -172,7 +172,7 @@ impl<'a> Entry<'a> {
             self.state.set_failed_check(id, None);
         }
         // A clean worker is offered in the same entry unless it is cordoned, so `Pass` releases no reservations.
-        if COMING.contains(&from) && !COMING.contains(&kind) && step != Step::Pass {
+        if IN_SERVICE_STATES.contains(&from) && !IN_SERVICE_STATES.contains(&kind) && step != Step::Pass {
             self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{CheckResult, ensure};
 use crate::id::PoolId;
 use crate::limits;
-use crate::queue::COMING;
+use crate::queue::IN_SERVICE_STATES;
 use crate::selector::{Labels, Selector};
 use crate::sharing::{Sharing, Turn};
 use crate::state::State;
@@ -96,7 +96,7 @@ impl PoolRows<'_> {
     }
 
     fn is_satisfiable(&self, waiter: &Waiter) -> bool {
-        let coming = |worker: &&&Worker| COMING.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
+        let coming = |worker: &&&Worker| IN_SERVICE_STATES.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
         self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
     }
 

@@ -135,14 +135,14 @@ impl Default for BreakerRules {
 
 impl MaintenanceRules {
     /// Adds a violation to `violations` for each setting that is out of range.
-    pub(crate) fn judge(&self, found: &mut Violations) {
-        let (least, most) = (Millis(1), bounds::WINDOW_MAX);
-        found.within("maintenance.retry_after", self.retry_after, least, most);
-        found.within("maintenance.retry_after_max", self.retry_after_max, self.retry_after, most);
-        found.at_most("maintenance.retries", self.retries, bounds::RETRIES_MAX);
-        found.at_most("maintenance.probation", self.probation, bounds::PROBATION_MAX);
-        found.at_most("maintenance.flaps", self.flaps, bounds::STRIKES_MAX);
-        found.within("maintenance.flap_window", self.flap_window, least, most);
+    pub(crate) fn validate(&self, violations: &mut Violations) {
+        let (min, max) = (Millis(1), bounds::WINDOW_MAX);
+        violations.within("maintenance.retry_after", self.retry_after, min, max);
+        violations.within("maintenance.retry_after_max", self.retry_after_max, self.retry_after, max);
+        violations.at_most("maintenance.retries", self.retries, bounds::RETRIES_MAX);
+        violations.at_most("maintenance.probation", self.probation, bounds::PROBATION_MAX);
+        violations.at_most("maintenance.flaps", self.flaps, bounds::STRIKES_MAX);
+        violations.within("maintenance.flap_window", self.flap_window, min, max);
     }
 }
 
@@ -153,27 +153,27 @@ impl FaultRules {
     }
 
     /// Adds a violation to `violations` for each invalid setting.
-    pub(crate) fn judge(&self, found: &mut Violations) {
+    pub(crate) fn validate(&self, violations: &mut Violations) {
         if !(1..=bounds::LABEL_BYTES_MAX).contains(&self.job_key.len()) {
-            found.add("faults.job_key", "must be the name of a label");
+            violations.add("faults.job_key", "must be the name of a label");
         }
-        found.at_most("faults.job_key_workers", self.job_key_workers, bounds::STRIKES_MAX);
-        found.at_most("faults.worker_jobs", self.worker_jobs, bounds::STRIKES_MAX);
-        found.within("faults.window", self.window, bounds::FAULT_WINDOW_MIN, bounds::WINDOW_MAX);
+        violations.at_most("faults.job_key_workers", self.job_key_workers, bounds::STRIKES_MAX);
+        violations.at_most("faults.worker_jobs", self.worker_jobs, bounds::STRIKES_MAX);
+        violations.within("faults.window", self.window, bounds::FAULT_WINDOW_MIN, bounds::WINDOW_MAX);
         if self.exit_codes.contains_key(&0) {
-            found.add("faults.exit_codes", "must not have status 0: a job that succeeds says nothing of its worker");
+            violations.add("faults.exit_codes", "must not have status 0: a job that succeeds says nothing of its worker");
         }
     }
 }
 
 impl BreakerRules {
     /// Adds a violation to `violations` for each setting that is out of range.
-    pub(crate) fn judge(&self, found: &mut Violations) {
-        found.at_most("breaker.share_permille", self.share_permille, 1_000_u64);
+    pub(crate) fn validate(&self, violations: &mut Violations) {
+        violations.at_most("breaker.share_permille", self.share_permille, 1_000_u64);
         if self.workers == 0 {
-            found.add("breaker.workers", "must be at least 1");
+            violations.add("breaker.workers", "must be at least 1");
         }
-        found.within("breaker.window", self.window, bounds::BREAKER_SLOT, bounds::BREAKER_WINDOW_MAX);
+        violations.within("breaker.window", self.window, bounds::BREAKER_SLOT, bounds::BREAKER_WINDOW_MAX);
     }
 
     /// Returns `true` if `workers` failures open the breaker in a pool with `living` workers that are not Retired.
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_label_is_no_key() {
+    fn empty_label_is_not_a_job_key() {
         let rules = FaultRules::default();
         let labels = |value: &str| Labels::from([("job-key".into(), value.into())]);
         assert_eq!(rules.key_of(&labels("")), None);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_and_a_number_must_both_be_passed() {
+    fn breaker_needs_both_share_and_minimum_count() {
         let rules = BreakerRules { share_permille: 500, workers: 3, window: bounds::BREAKER_SLOT };
         assert!(!rules.trips(2, 2), "two may be an accident");
         assert!(!rules.trips(3, 6), "half is not more than half");

@@ -150,9 +150,9 @@ impl Worker {
 }
 
 /// Returns `first` doubled `times` times, capped at `max`.
-pub(crate) fn backoff(first: Millis, times: u32, most: Millis) -> Millis {
+pub(crate) fn backoff(first: Millis, times: u32, max: Millis) -> Millis {
     let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
-    Millis(first.0.saturating_mul(factor)).min(most)
+    Millis(first.0.saturating_mul(factor)).min(max)
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_up_to_their_bound() {
+    fn backoff_doubles_up_to_the_maximum() {
         let wait = |times| backoff(Millis(1_000), times, Millis(30_000)).0;
         assert_eq!([wait(0), wait(1), wait(4), wait(5), wait(200)], [1_000, 2_000, 16_000, 30_000, 30_000]);
     }

@@ -48,7 +48,7 @@ pub(crate) enum Side {
     /// The measurement must be at or above the threshold.
     AtLeast {
         /// The highest possible value, which caps the threshold when the recovery margin is added.
-        most: u64,
+        max: u64,
     },
     /// The measurement must be at or below the threshold.
     AtMost,
@@ -112,8 +112,8 @@ impl Measure {
 
     pub(crate) const fn side(self) -> Side {
         match self {
-            Self::DiskFreeBytes | Self::MemoryAvailableBytes => Side::AtLeast { most: u64::MAX },
-            Self::DiskFreePermille | Self::InodesFreePermille => Side::AtLeast { most: 1_000 },
+            Self::DiskFreeBytes | Self::MemoryAvailableBytes => Side::AtLeast { max: u64::MAX },
+            Self::DiskFreePermille | Self::InodesFreePermille => Side::AtLeast { max: 1_000 },
             Self::CpuPressure
             | Self::RunnablePerCpu
             | Self::ClockSkew
@@ -133,7 +133,7 @@ impl Measure {
 }
 
 impl Side {
-    pub(crate) fn keeps(self, measured: u64, bound: u64) -> bool {
+    pub(crate) fn is_within(self, measured: u64, bound: u64) -> bool {
         match self {
             Self::AtLeast { .. } => measured >= bound,
             Self::AtMost => measured <= bound,
@@ -150,12 +150,12 @@ impl Side {
         };
         let strict = u64::try_from(strict).unwrap_or(u64::MAX);
         match self {
-            Self::AtLeast { most } => strict.min(most).max(u64::try_from(bound).unwrap_or(most)),
+            Self::AtLeast { max } => strict.min(max).max(u64::try_from(bound).unwrap_or(max)),
             Self::AtMost => strict,
         }
     }
 
-    pub(crate) const fn words(self) -> &'static str {
+    pub(crate) const fn description(self) -> &'static str {
         match self {
             Self::AtLeast { .. } => "at least",
             Self::AtMost => "at most",
