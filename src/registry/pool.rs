@@ -1,10 +1,11 @@
-//! A pool's settings: what it asks of its workers, agents and holders, with defaults and bounds.
+//! A pool's settings, with their defaults and allowed ranges.
 //!
-//! Bounds are judged here and nowhere else ([`PoolSpec::violations`]); every violation is named at once. A change makes
-//! a new generation; runs that are open keep the one they began with.
+//! [`PoolSpec::violations`] is the only place where settings are validated, and it reports all violations at once. Each
+//! change creates a new generation, and open cleaning runs keep the generation that they started with.
 //!
-//! Invariants
-//! * Every spec in the state has no violations.
+//! # Invariants
+//!
+//! * Every spec in the state is valid.
 
 mod placement;
 mod stored;
@@ -20,138 +21,140 @@ use crate::time::{LogTime, Millis, Moment};
 use crate::violation::{Violation, Violations};
 pub use placement::{Placement, Policy};
 
-/// Bounds of the settings, each with its reason.
+/// The allowed ranges of pool settings.
 pub mod bounds {
     use crate::time::Millis;
 
-    /// Shorter leases would be renewed more than three times a second.
+    /// The shortest time to live of a lease. A shorter lease would need more than three renewals a second.
     pub const LEASE_TTL_MIN: Millis = Millis::secs(1);
-    /// A longer silence should be a drain or a hold.
+    /// The longest time to live of a lease. To keep a worker unattended for longer, use a drain or a hold.
     pub const LEASE_TTL_MAX: Millis = Millis::hours(24);
-    /// A lease must end some day, so that cleaning and limits of reuse come into play.
+    /// The highest `lease.max`. Every lease must end eventually, so that cleaning and reuse limits take effect.
     pub const LEASE_MAX_MAX: Millis = Millis::hours(24 * 30);
-    /// First deadline of a grant made to a waiter.
+    /// The time within which a waiter must claim its granted lease by renewing it.
     pub const CLAIM: Millis = Millis::secs(10);
-    /// A process that ignores TERM for longer is killed.
+    /// The longest `stop_grace`, after which a process that ignores SIGTERM is killed.
     pub const STOP_GRACE_MAX: Millis = Millis::mins(10);
-    /// No deadline of a run is shorter: agents report once per heartbeat.
+    /// The shortest deadline for a stage of a cleaning run, since agents report only once per heartbeat.
     pub const CLEANING_DEADLINE_MIN: Millis = Millis(100);
-    /// No deadline of a run is longer: a lost agent would go unnoticed.
+    /// The longest deadline for a stage of a cleaning run, so that a lost agent is eventually noticed.
     pub const CLEANING_DEADLINE_MAX: Millis = Millis::hours(24);
-    /// More attempts only delay the operator.
+    /// The highest number of cleaning attempts. More would only delay alerting an operator.
     pub const CLEANING_ATTEMPTS_MAX: u32 = 100;
-    /// Ages and retentions: a month.
+    /// The longest age or retention period that a pool may set.
     pub const AGE_MAX: Millis = Millis::hours(24 * 30);
-    /// Less holds no cache: the unit was left out.
+    /// The smallest cache size. A smaller value could hold no cache, and probably lacks its unit.
     pub const CACHE_BYTES_MIN: u64 = 1 << 20;
-    /// Priorities above are the same as this.
+    /// The highest priority that a pool may allow.
     pub const PRIORITY_MAX: u32 = 1_000;
 }
 
-/// What a pool asks for.
+/// The settings of a pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSpec {
-    /// For people.
+    /// A free-form description of the pool.
     pub description: String,
-    /// Who goes first, how a free worker is chosen, and what it keeps for its jobs.
+    /// The settings for ordering waiters, choosing workers and keeping caches.
     pub placement: Placement,
-    /// Highest priority of an acquire; higher ones count as this.
+    /// The highest priority of an acquire. Higher priorities are capped to this.
     pub priority_max: u32,
-    /// Leases.
+    /// The lease durations.
     pub lease: LeaseRules,
-    /// Runs, attempts and backoff.
+    /// The deadlines, attempts and backoff of cleaning runs.
     pub cleaning: CleaningRules,
-    /// What a run does.
+    /// The steps and probes of a cleaning run.
     pub plan: CleaningPlan,
-    /// What counts as healthy.
+    /// The health thresholds that a worker must meet.
     pub thresholds: Thresholds,
-    /// A receipt older than this is stale when the worker would be admitted.
+    /// The maximum age of a receipt at admission. A worker with an older receipt is cleaned again.
     pub ready_max_age: Millis,
-    /// A worker that stood free this long is checked again; `None`: never. Counted from its admission under this setting:
-    /// a change is for those that are admitted from then on.
+    /// How long a worker may stay free before it is checked again, or `None` for no idle checks. A change applies only
+    /// to workers admitted after it.
     pub idle_check: Option<Millis>,
-    /// Retries out of Maintenance.
+    /// The settings for retrying workers that are in Maintenance.
     pub maintenance: MaintenanceRules,
-    /// Limits of reuse.
+    /// The limits on how long and how often a worker is reused.
     pub reuse: ReuseRules,
-    /// How long rows outlive their use.
+    /// How long lost, retired and held workers are kept.
     pub retention: RetentionRules,
-    /// When jobs and workers have failed too often.
+    /// The settings for blocking job keys and quarantining workers.
     pub faults: FaultRules,
-    /// When a probe or a step is itself suspect.
+    /// The settings for the circuit breakers of probes and steps.
     pub breaker: BreakerRules,
     /// Whether probes can be suspended, and whether jobs can remove workers.
     pub failure_options: FailureOptions,
 }
 
-/// Leases of a pool.
+/// The lease durations of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRules {
-    /// What a renewal grants unless the holder asks for less.
+    /// The default time to live of a lease, used unless the holder asks for another.
     pub ttl: Millis,
-    /// How long renewals can keep one lease alive.
+    /// The maximum total duration of a lease, regardless of renewals.
     pub max: Millis,
 }
 
-/// Runs of a pool.
+/// The deadlines and retry settings of a pool's cleaning runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CleaningRules {
-    /// From TERM to KILL.
+    /// The time between SIGTERM and SIGKILL when a job is stopped.
     pub stop_grace: Millis,
-    /// Until the agent has taken the run on.
+    /// The time within which the agent must accept a run.
     pub start_within: Millis,
-    /// While it is queued in the agent.
+    /// The maximum time that a run may wait in the agent's queue.
     pub queue_max: Millis,
-    /// From the start to the report.
+    /// The maximum time from the start of a run to its report.
     pub timeout: Millis,
-    /// Runs per Cleaning before Maintenance.
+    /// The number of cleaning attempts before the worker goes to Maintenance.
     pub attempts: u32,
-    /// Wait before the second attempt; doubles from there.
+    /// The delay before the second attempt. It doubles with each further attempt.
     pub backoff: Millis,
-    /// Longest wait between attempts.
+    /// The maximum delay between attempts.
     pub backoff_max: Millis,
 }
 
-/// Limits of reuse, judged when a clean worker would become Ready.
+/// The limits on a worker's reuse, which are checked when a clean worker would become Ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReuseRules {
-    /// Leases until it is Retired(Spent).
+    /// The number of leases after which a worker is retired with the reason `Spent`.
     pub max_uses: Option<u64>,
-    /// Age since registration until it is Retired(Spent).
+    /// The time since registration after which a worker is retired with the reason `Spent`.
     pub max_age: Option<Millis>,
 }
 
-/// How long rows outlive their use.
+/// How long lost, retired and held workers are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetentionRules {
-    /// From Lost to Retired(Lost).
+    /// The time after which a Lost worker is retired.
     pub lost: Millis,
-    /// From Retired to the removal of the row.
+    /// The time after which a Retired worker is deleted.
     pub retired: Millis,
-    /// From Maintenance(Held) to the retry.
+    /// The time after which a held worker is cleaned and returned to service.
     pub hold_max_age: Millis,
 }
 
-/// One pool's row.
+/// The stored record of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Its name.
+    /// The pool's name.
     pub id: crate::id::PoolId,
-    /// What it asks for.
+    /// The pool's current settings.
     pub spec: Arc<PoolSpec>,
-    /// Counts changes of the spec, from 1, in a restored cluster from higher; the etag, and the generation of the plan.
+    /// The version of the settings, which serves as the etag and as the plan's generation. It starts at 1, or higher in
+    /// a restored cluster.
     pub generation: u64,
-    /// When it was created.
+    /// The moment at which the pool was created.
     pub created: Moment,
-    /// Waiters that match an Available worker exist beyond what one entry may grant; `due` lists the pool for the rest.
+    /// Whether more waiters match Available workers than one entry could grant. `due` proposes the remaining grants.
     pub grants_pending: bool,
-    /// It was deleted, by this actor: it is refused to all, and `due` lists it until it is emptied and removed.
+    /// The actor that deleted the pool, if it is being deleted. It then refuses all requests, and `due` proposes
+    /// batches until it is empty.
     pub closed: Option<Arc<str>>,
-    /// The circuit breakers of its probes and steps.
+    /// The circuit breakers of the pool's probes and steps.
     pub breakers: Breakers,
-    /// The number of the next class.
+    /// The number to assign to the next label class.
     pub classes_made: u32,
-    /// How often the policy was changed.
+    /// The number of times that the placement policy has changed.
     pub policy_changes: u32,
 }
 
@@ -190,7 +193,7 @@ impl Default for PoolSpec {
 }
 
 impl PoolSpec {
-    /// The feature level from which on it may be in the log.
+    /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
         if self.failure_options != FailureOptions::default() {
             return limits::AVAILABILITY_LEVEL;
@@ -198,7 +201,7 @@ impl PoolSpec {
         self.placement.feature_level().max(if self.plan.root().is_some() { limits::ROOTS_LEVEL } else { 0 })
     }
 
-    /// Everything that is wrong with the spec, in the order of its fields; empty for a good one.
+    /// Validates the spec and returns all violations in field order. The result is empty if the spec is valid.
     pub fn violations(&self) -> Vec<Violation> {
         let mut found = Violations::default();
         found.at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
@@ -282,7 +285,7 @@ impl PoolSpec {
     fn check_violations(&self, found: &mut Violations) {
         let (plan, check) = (&self.plan, self.plan.check_timeout);
         let fits = Millis(plan.budget().0.saturating_add(check.0)) < self.cleaning.timeout;
-        // Steps that are too long by themselves are named already.
+        // Steps that exceed the timeout on their own have already been reported.
         if check == Millis(0) || (!fits && plan.budget() < self.cleaning.timeout) {
             found.add("plan.check_timeout", "must be above zero, and with the steps' timeouts below cleaning.timeout");
         }
@@ -307,7 +310,7 @@ impl PoolSpec {
 }
 
 impl Pool {
-    /// The probes that receipts are judged without, each with since when.
+    /// Returns the suspended probes, each with the time at which it was suspended.
     pub fn suspended_probes(&self) -> impl Iterator<Item = (&Arc<str>, LogTime)> {
         self.breakers.iter().filter_map(|(culprit, breaker)| match culprit {
             Culprit::Probe(name) => breaker.open_since.map(|since| (name, since)),

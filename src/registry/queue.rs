@@ -1,9 +1,9 @@
-//! The queue of a pool as those see it who wait: each waiter's place, who could serve it, who goes first, and how long that may take.
+//! Describes a pool's queue to its waiters: each waiter's position, the workers that could serve it, who is ahead and
+//! the expected wait.
 //!
-//! A queue may hold many thousands, so the waiters come from the durable copy's rows. From memory comes only an [`Outlook`]: what is
-//! counted by class, team and limit. All of it is a forecast for the case that nobody else comes.
-//!
-//! Never here: granting workers, see `apply/grants.rs`.
+//! A queue may hold many thousands of waiters, so they are read from durable storage. Only an [`Outlook`], with counts
+//! by class, team and limit, is taken from memory. All results are forecasts that assume no further arrivals. The
+//! actual grants are made in `apply/grants.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,118 +18,119 @@ use crate::time::{LogTime, Millis};
 use crate::waiter::{WaitKey, Waiter};
 use crate::worker::{StateKind, Worker};
 
-/// Teams that are named as going first.
+/// The number of other teams that are listed as being ahead of a waiter.
 const RIVALS_NAMED: usize = 3;
-/// No wait is foretold from fewer leases.
+/// The minimum number of measured leases needed to estimate a wait.
 const LEASES_MEASURED_MIN: u64 = 3;
 
-/// The workers that could serve waiters with one key.
+/// The workers that match the selector and name of a wait queue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fitting {
-    /// Their classes.
+    /// The classes of the matching workers.
     pub classes: BTreeSet<u32>,
-    /// How many there are by state, in the order of [`StateKind::ALL`].
+    /// The number of matching workers in each state, in the order of [`StateKind::ALL`].
     pub workers: [u64; 7],
 }
 
 impl Fitting {
-    /// Whether fewer than `count` of them are in use, being cleaned or free: unless something changes, who wants so many at
-    /// once is not served.
+    /// Returns `true` if fewer than `count` matching workers are free, leased or being cleaned, so that an acquire for
+    /// that many cannot be served until something changes.
     pub fn is_stuck(&self, count: u32) -> bool {
         count_in_service(&self.workers) < u64::from(count)
     }
 }
 
-/// States of workers that will be on offer without anybody's doing: free, in use or being cleaned.
+/// The states of workers that are available or will become so without intervention.
 pub(crate) const IN_SERVICE_STATES: [StateKind; 3] = [StateKind::Cleaning, StateKind::Available, StateKind::Busy];
 
-/// How many of these workers are in one of those states.
+/// Returns the number of workers that are free, leased or being cleaned, given the counts by state.
 pub(crate) fn count_in_service(workers: &[u64; 7]) -> u64 {
     IN_SERVICE_STATES.into_iter().map(|kind| workers[kind as usize]).sum()
 }
 
-/// A waiter, and how many workers it wants.
+/// A waiter and the number of workers that it wants.
 pub type Wanting = (Waiter, u32);
 
-/// How a waiter stands among the others.
+/// A waiter's position in the queue and its expected wait.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
-    /// Its place in its pool by arrival and priority, from 1.
+    /// The waiter's position in its pool by arrival and priority, starting at 1.
     pub place: u64,
-    /// How many that could take a worker that fits it go first.
+    /// The number of waiters ahead of this one that could take a worker that matches it.
     pub ahead: u64,
-    /// Its team, where the pool has `share_by`.
+    /// The position of the waiter's team, if the pool has `share_by`.
     pub team: Option<TeamStanding>,
-    /// It gets only what others leave.
+    /// Whether the job is preemptible, and therefore gets only workers that no other job wants.
     pub makes_way: bool,
-    /// The limit that has no room for it.
+    /// The limit that holds the waiter back, if any.
     pub held_back_by: Option<AppliedLimit>,
-    /// A job makes way for it, or will be asked to.
+    /// Whether another job is being, or will be, preempted for this waiter.
     pub gets_way: bool,
-    /// How much longer it will wait, where that can be told.
+    /// The estimated remaining wait, if it can be estimated.
     pub expected: Option<Millis>,
 }
 
-/// How a waiter's team stands.
+/// The position of a waiter's team relative to other teams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TeamStanding {
-    /// Its own; `jobs` are those that came earlier.
+    /// The waiter's own team. Its `jobs` are the team's jobs that arrived earlier.
     pub own: Rival,
-    /// The other teams of which the most go first.
+    /// The other teams with the most jobs ahead of the waiter.
     pub others: Vec<Rival>,
 }
 
-/// A team whose jobs go first.
+/// A team with jobs ahead of a waiter.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rival {
-    /// Its name.
+    /// The team's name.
     pub team: Team,
-    /// How many it has of the workers that would do.
+    /// The number of matching workers that the team holds.
     pub has: u64,
-    /// How many of its jobs go first.
+    /// The number of the team's jobs that are ahead of the waiter.
     pub jobs: u64,
 }
 
-/// What is counted in memory of a pool in which somebody waits.
+/// A snapshot of a pool's in-memory counts, from which the positions of its waiters are computed.
 #[derive(Debug, Clone, Default)]
 pub struct Outlook {
-    /// The workers that fit each key for which somebody waits.
+    /// The matching workers for each selector and name that has waiters.
     pub fitting: BTreeMap<WaitKey, Fitting>,
     pub(crate) sharing: Sharing,
     pub(crate) has: BTreeMap<Party, ByClass>,
     used: BTreeMap<Counter, u64>,
-    /// How long leases have taken lately, by team.
+    /// The recent average lease duration of each team.
     usual: BTreeMap<Team, Millis>,
-    /// The same of all, for a team of which it is not known.
+    /// The recent average lease duration over all teams, used for teams without data.
     usual_of_all: Option<Millis>,
     now: LogTime,
-    /// From asking a job to make way until it is gone, at most.
+    /// The maximum time from preempting a job until it is gone.
     notice: Millis,
 }
 
-/// The waiters of one party that want the same and are not held back: their positions, each with the demand up to and with it.
+/// The eligible waiters of each party and wait key. Each entry has a waiter's queue position and the cumulative demand
+/// up to and including it.
 pub(crate) type Lines<'a> = BTreeMap<(Party, &'a WaitKey), Vec<(usize, Demand)>>;
 
-/// What some waiters want.
+/// The total demand of a group of waiters.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Demand {
     jobs: u64,
     pub(crate) workers: u64,
-    /// Milliseconds of workers, by the usual length of their leases; 0 while that is not known.
+    /// The expected worker time in milliseconds, based on average lease durations, or 0 if those are unknown.
     pub(crate) work: u64,
 }
 
-/// A party that has or wants workers that fit a key.
+/// A party that holds or wants workers that match a wait key.
 struct Competitor<'a> {
     party: &'a Party,
     has: u64,
-    /// How long its leases take, in milliseconds.
+    /// The party's average lease duration in milliseconds.
     usual: u64,
     lines: Vec<&'a [(usize, Demand)]>,
 }
 
 impl State {
-    /// How a pool stands for those who wait in it.
+    /// Returns a snapshot of the counts needed to compute the positions of a pool's waiters.
     pub fn outlook(&self, pool: &PoolId) -> Outlook {
         let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {
             return Outlook::default();
@@ -160,7 +161,7 @@ impl State {
         }
     }
 
-    /// How many workers fit the waiters of a queue, by state.
+    /// Returns the number of workers in each state that match a queue.
     pub(crate) fn fitting_workers(
         &self,
         pool: &PoolId,
@@ -175,24 +176,24 @@ impl State {
         one
     }
 
-    /// The very worker that a queue is for, if there is one and it fits.
+    /// Returns the worker that a queue asks for by name, if it exists and matches the queue's selector.
     pub(crate) fn named(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
         let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() })?;
         queue.classes.contains(&worker.class).then_some(worker)
     }
 }
 
-/// Whether waiters with the one key could take a worker that fits the other.
+/// Returns `true` if waiters with these two keys compete for at least one worker.
 fn are_rivals(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
     match (&one.0.0, &other.0.0) {
-        // This very worker, and that one.
+        // Two waiters for named workers compete only if they name the same one.
         (Some(name), Some(another)) => name == another,
         _ => one.0 == other.0 || !one.1.classes.is_disjoint(&other.1.classes),
     }
 }
 
 impl Outlook {
-    /// How the waiters at these positions of a pool's whole queue stand. The queue is in the order of their places.
+    /// Returns the status of the waiters at `positions`. `queue` must be the pool's whole queue, sorted by rank.
     pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
         let (lines, mut held) = self.lines(queue);
         let mut known = BTreeMap::new();
@@ -210,10 +211,11 @@ impl Outlook {
         positions.map(standing).collect()
     }
 
-    /// The lines, and by position those for which a limit has no room once all before them run.
+    /// Groups the waiters into lines. Also returns, by position, the waiters that a limit would hold back once all
+    /// earlier waiters are running.
     pub(crate) fn lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
         let (mut lines, mut held, mut used) = (Lines::new(), BTreeMap::new(), self.used.clone());
-        // Those that make way get the room that is left.
+        // Preemptible jobs get only the capacity that the others leave.
         for makes_way in [false, true] {
             let is_due = |(_, (waiter, _)): &(_, &Wanting)| self.sharing.makes_way(&waiter.job_labels) == makes_way;
             for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
@@ -235,19 +237,19 @@ impl Outlook {
         (lines, held)
     }
 
-    /// How many of these workers a party has.
+    /// Returns the number of the matching workers that a party holds.
     pub(crate) fn has_of(&self, party: &Party, fitting: &Fitting) -> u64 {
         let leases = self.has.get(party).into_iter().flatten();
         leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
     }
 
-    /// How many of them have a job that makes way.
+    /// Returns the number of the matching workers that run preemptible jobs.
     pub(crate) fn yielding(&self, fitting: &Fitting) -> u64 {
         let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
         parties.map(|(party, _)| self.has_of(party, fitting)).sum()
     }
 
-    /// How long a team's leases take, in milliseconds; 0 while that is not known.
+    /// Returns a team's average lease duration in milliseconds, or 0 if it is unknown.
     fn usual(&self, team: &Team) -> u64 {
         self.usual_of_all.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
     }
@@ -307,18 +309,18 @@ impl Outlook {
     }
 }
 
-/// How long it takes until a team that `has` some workers has got those that are `wanted`: the work that is done until then, shared among
-/// the `workers` that would do.
+/// Estimates how long a team that holds `has` workers must wait to get those `wanted`. This is the work to be done
+/// until then, divided among the matching `workers`.
 fn expected<'a>(
     (has, wanted): (u64, Demand),
     rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
     workers: u64,
 ) -> Millis {
     let usual = wanted.work / wanted.workers;
-    // Each other team gets as much time as this one, less what it is ahead by, for as long as it has jobs.
+    // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
     let share = |rival: &Competitor<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
     let work = wanted.work + rivals.clone().map(|rival| rival.before(usize::MAX).work.min(share(rival))).sum::<u64>();
-    // Longer jobs that run hold their workers beyond that.
+    // Running jobs of teams with longer leases hold their workers beyond that.
     let held = |rival: &Competitor<'_>| {
         let longer = u128::from(rival.usual.saturating_sub(usual)) * u128::from(rival.usual.min(work / workers));
         rival.has * u64::try_from(longer / u128::from(rival.usual.max(1))).unwrap_or(0)
@@ -333,14 +335,14 @@ impl Demand {
 }
 
 impl Competitor<'_> {
-    /// What its waiters before a position want.
+    /// Returns the demand of the party's waiters that are ahead of `position`.
     fn before(&self, position: usize) -> Demand {
         let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
         before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
     }
 
-    /// Its jobs that go before the waiter at a position, and their workers: as many as it gets until it has the `level` that the waiter's
-    /// party will have then.
+    /// Returns this party's jobs that are served before the waiter at `position`, and their worker count. The party is
+    /// served until it holds `level` workers, which is what the waiter's party will hold by then.
     fn goes_first(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
         let (all, wins_ties) = (self.before(usize::MAX), self.before(position).jobs > 0);
         let got = match (self.party.makes_way, party.makes_way) {

@@ -1,7 +1,7 @@
-//! Every deterministic "no". A refusal is replicated like an outcome: every replica refuses alike, and the tables are
-//! unchanged.
+//! The deterministic reasons for which a command is rejected. Every replica refuses a command in the same way and
+//! leaves its tables unchanged.
 //!
-//! Never here: what went wrong with one call or one replica; that is an error of the server.
+//! Failures of a single call or replica are server errors, not refusals.
 
 mod code;
 
@@ -16,376 +16,377 @@ use crate::worker::{Cause, StateKind};
 
 pub use code::RefusalCode;
 
-/// Why a command was not done.
+/// The reason why a command was rejected. A refused command leaves all tables unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The group was not bootstrapped. The tables are unchanged.
+    /// The cluster has not been bootstrapped.
     #[error("the cluster has not been created yet")]
     NotBootstrapped,
-    /// The group was bootstrapped before. The tables are unchanged.
+    /// The cluster has already been bootstrapped.
     #[error("the cluster has been created already")]
     AlreadyBootstrapped,
-    /// Replicas disagree on the state; only digests and ticks are accepted. The tables are unchanged.
+    /// Replicas disagree on the state, so only digest reports and ticks are accepted.
     #[error("the replicas' states differ at revision {mark}: nothing is written until that is settled")]
     Diverged {
-        /// The mark without a majority.
+        /// The digest mark that has no majority.
         mark: Revision,
     },
-    /// Fields with bad values, all of them. The tables are unchanged.
+    /// One or more fields of the command are invalid.
     #[error("invalid: {}", show(.violations))]
     Invalid {
-        /// What is wrong.
+        /// All invalid fields, with the reason for each.
         violations: Vec<Violation>,
     },
-    /// No such pool. The tables are unchanged.
+    /// The pool does not exist.
     #[error("pool {pool} not found")]
     PoolNotFound {
-        /// The pool asked for.
+        /// The requested pool.
         pool: PoolId,
     },
-    /// A pool of that name exists. The tables are unchanged.
+    /// A pool with this name already exists.
     #[error("pool {pool} exists already")]
     PoolExists {
-        /// The pool.
+        /// The existing pool.
         pool: PoolId,
     },
-    /// The pool has workers that are not Retired. The tables are unchanged.
+    /// The pool cannot be deleted because it has workers that are not Retired.
     #[error("pool {pool} has {workers} workers that are not retired")]
     PoolNotEmpty {
-        /// The pool.
+        /// The pool that was to be deleted.
         pool: PoolId,
-        /// How many.
+        /// The number of workers that are not Retired.
         workers: u64,
     },
-    /// The waiter's pool was deleted. The tables are unchanged.
+    /// The pool has been deleted.
     #[error("pool {pool} was deleted")]
     PoolDeleted {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
     },
-    /// The caller saw another generation. The tables are unchanged.
+    /// The pool or worker has changed since the caller read it.
     #[error("it was changed meanwhile: its generation is {current}, not {presented}")]
     EtagMismatch {
-        /// What the caller saw.
+        /// The generation that the caller expected.
         presented: u64,
-        /// What it is.
+        /// The current generation.
         current: u64,
     },
-    /// No such worker. The tables are unchanged.
+    /// The worker does not exist.
     #[error("worker {worker} not found")]
     WorkerNotFound {
-        /// The worker asked for.
+        /// The requested worker.
         worker: WorkerId,
     },
-    /// The worker's state does not allow it. The tables are unchanged.
+    /// The worker's state does not allow the command.
     #[error("worker {worker} is {state}, which does not allow this")]
     WrongState {
-        /// The worker.
+        /// The worker that the command was for.
         worker: WorkerId,
-        /// Its state.
+        /// The worker's current state.
         state: StateKind,
     },
-    /// The worker moved on since the command was made. The tables are unchanged.
+    /// The worker has had a newer run or lease since the command was created.
     #[error("worker {worker} has moved on: its newest token is {current}, not {presented}, and it is {state}")]
     StaleToken {
-        /// The worker.
+        /// The worker that the command was for.
         worker: WorkerId,
-        /// What was believed.
+        /// The token that the command expected.
         presented: Token,
-        /// The newest token.
+        /// The worker's current token.
         current: Token,
-        /// Its state.
+        /// The worker's current state.
         state: StateKind,
     },
-    /// A timed command came before its time, or is held back by the grace. The tables are unchanged.
+    /// A timed command arrived before its deadline or during the grace period.
     #[error("not due before {due_at}")]
     NotDue {
-        /// When it would be accepted.
+        /// The time from which the command would be accepted.
         due_at: LogTime,
     },
-    /// The row belongs to another agent. The tables are unchanged.
+    /// The worker is registered to another agent.
     #[error("worker {worker} belongs to agent {owner}")]
     AlreadyRegistered {
-        /// The worker.
+        /// The worker that the agent tried to register.
         worker: WorkerId,
-        /// The agent that it belongs to.
+        /// The agent that owns the worker.
         owner: AgentId,
     },
-    /// The worker is retired for good and may not be registered again. The tables are unchanged.
+    /// The worker is permanently retired and may not be registered again.
     #[error("worker {worker} is retired")]
     WorkerRetired {
-        /// The worker.
+        /// The retired worker.
         worker: WorkerId,
     },
-    /// The agent's key is not the one of its first session. The tables are unchanged.
+    /// The agent's key differs from the one that it presented in its first session.
     #[error("agent {agent} presented another key than in its first session")]
     AgentKeyMismatch {
-        /// The agent.
+        /// The agent that presented the key.
         agent: AgentId,
     },
-    /// The agent's id is live on another machine. The tables are unchanged.
+    /// An agent with the same ID has a live session on another machine.
     #[error("agent {agent} is running on another machine: has its state folder been copied?")]
     AgentDuplicated {
-        /// The agent.
+        /// The duplicated agent ID.
         agent: AgentId,
     },
-    /// The incarnation is not above the last one. The tables are unchanged.
+    /// The agent's incarnation is not higher than the last accepted one.
     #[error("agent {agent} presented incarnation {presented}, the last is {last}")]
     StaleIncarnation {
-        /// The agent.
+        /// The agent that tried to open a session.
         agent: AgentId,
-        /// What it presented.
+        /// The incarnation that the agent presented.
         presented: u64,
-        /// The last accepted.
+        /// The last accepted incarnation.
         last: u64,
     },
-    /// The session is over, or never was. The tables are unchanged.
+    /// The session has ended or never existed.
     #[error("session {session} has ended")]
     SessionEnded {
-        /// The session presented.
+        /// The session that the caller presented.
         session: SessionId,
-        /// The agent's live session, where it is known.
+        /// The agent's live session, if known.
         current: Option<SessionId>,
     },
-    /// The pool has as many classes as it may. The tables are unchanged.
+    /// The pool has reached its limit on distinct label sets.
     #[error("pool {pool} would have more than {limit} distinct sets of labels")]
     TooManyClasses {
-        /// The pool.
+        /// The affected pool.
         pool: PoolId,
-        /// The bound.
+        /// The maximum number of distinct label sets.
         limit: u64,
     },
-    /// No worker is free and the caller does not wait. The tables are unchanged.
+    /// No matching worker is free, and the caller did not ask to wait.
     #[error("no worker{} is available in pool {pool}", wanted(.selector))]
     NoAvailableWorker {
-        /// The pool.
+        /// The requested pool.
         pool: PoolId,
-        /// The selector.
+        /// The acquire's selector, as text.
         selector: String,
-        /// How many acquires wait in the pool.
+        /// The number of acquires that are waiting in the pool.
         waiting: u64,
     },
-    /// The job's key is blocked: too many workers came back dirty from jobs with it. The tables are unchanged.
+    /// The job's key is blocked because its jobs left too many workers dirty.
     #[error("job key {key} of pool {pool} is blocked: its jobs left {} dirty", .workers.join(", "))]
     JobKeyFenced {
-        /// The pool.
+        /// The pool in which the key is blocked.
         pool: PoolId,
-        /// The key.
+        /// The blocked job key.
         key: Arc<str>,
-        /// The workers that it left dirty.
+        /// The workers that the key's jobs left dirty.
         workers: Vec<Arc<str>>,
     },
-    /// The key is not blocked. The tables are unchanged.
+    /// The job key cannot be unblocked because it is not blocked.
     #[error("job key {key} of pool {pool} is not blocked")]
     JobKeyNotFenced {
-        /// The pool.
+        /// The requested pool.
         pool: PoolId,
-        /// The key.
+        /// The requested job key.
         key: Arc<str>,
     },
-    /// There is nothing to resume: the probe is judged. The tables are unchanged.
+    /// The probe cannot be resumed because it is not suspended.
     #[error("probe {probe} of pool {pool} is not suspended")]
     ProbeNotSuspended {
-        /// The pool.
+        /// The requested pool.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
     },
-    /// Too many acquires, or too many distinct selectors, wait. The tables are unchanged.
+    /// The pool has reached its limit on waiting acquires or on their distinct selectors.
     #[error("the queue of pool {pool} is full: its limit is {limit}")]
     QueueFull {
-        /// The pool.
+        /// The pool whose queue is full.
         pool: PoolId,
-        /// The bound.
+        /// The limit that was reached.
         limit: u64,
     },
-    /// The lease has ended. The tables are unchanged.
+    /// The lease has ended.
     #[error("lease {epoch} on {worker} has ended{}", ended(.end))]
     LeaseEnded {
-        /// The worker.
+        /// The worker that was leased.
         worker: WorkerId,
-        /// The epoch that ended.
+        /// The epoch of the ended lease.
         epoch: Token,
-        /// How it ended, while the worker remembers: it does so until its next lease ends.
+        /// The details of how the lease ended. The worker keeps them only until its next lease ends.
         end: Option<LeaseEnd>,
     },
-    /// Another epoch, job or secret than the live lease's. The tables are unchanged.
+    /// The presented epoch, job or secret does not match the worker's current lease.
     #[error(
         "lease {presented} on {worker} is {}: newest token {current}, {state}{}",
         staleness(.presented, .current),
         holder(.job)
     )]
     StaleLease {
-        /// The worker.
+        /// The worker that the command was for.
         worker: WorkerId,
-        /// The epoch presented.
+        /// The epoch that the caller presented.
         presented: Token,
-        /// The newest token: epoch or run.
+        /// The worker's current token, which is an epoch or a run.
         current: Token,
-        /// The worker's state.
+        /// The worker's current state.
         state: StateKind,
-        /// The job that holds it, if one does.
+        /// The job that currently holds the worker, if any.
         job: Option<JobId>,
     },
-    /// The job is lost; the lease can only be returned. The tables are unchanged.
+    /// The lease's job was lost, so the lease can be returned but not renewed.
     #[error("the job on {worker} under epoch {epoch} was interrupted; return the worker by {deadline}")]
     Interrupted {
-        /// The worker.
+        /// The leased worker.
         worker: WorkerId,
-        /// The epoch.
+        /// The epoch of the interrupted lease.
         epoch: Token,
-        /// When the lease ends.
+        /// The time at which the lease ends.
         deadline: LogTime,
     },
-    /// The run is not the open one. The tables are unchanged.
+    /// The presented run is not the worker's open cleaning run.
     #[error("run {presented} on {worker} is stale: newest token {current}, {state}")]
     StaleRun {
-        /// The worker.
+        /// The worker that the command was for.
         worker: WorkerId,
-        /// The run presented.
+        /// The run token that the caller presented.
         presented: Token,
-        /// The newest token.
+        /// The worker's current token.
         current: Token,
-        /// The worker's state.
+        /// The worker's current state.
         state: StateKind,
     },
-    /// The run was closed by another receipt. The tables are unchanged.
+    /// The run was already closed by a different receipt.
     #[error("run {run} on {worker} was closed by another receipt")]
     ReceiptConflict {
-        /// The worker.
+        /// The worker that was cleaned.
         worker: WorkerId,
-        /// The run.
+        /// The token of the closed run.
         run: Token,
     },
-    /// The run backs off: its time to start has not come. The tables are unchanged.
+    /// The run may not start yet because its backoff has not elapsed.
     #[error("run {run} on {worker} must not start before {not_before}")]
     RunBacksOff {
-        /// The worker.
+        /// The worker to be cleaned.
         worker: WorkerId,
-        /// The run.
+        /// The token of the run.
         run: Token,
-        /// When it may.
+        /// The earliest time at which the run may start.
         not_before: LogTime,
     },
-    /// No such waiter. The tables are unchanged.
+    /// The waiter does not exist.
     #[error("waiter {waiter} not found")]
     WaiterNotFound {
-        /// The waiter.
+        /// The requested waiter.
         waiter: WaiterId,
     },
-    /// The acquire waited unattended and was dropped. The tables are unchanged.
+    /// The acquire was dropped from the queue because no client was waiting for it.
     #[error("request {request} has lost its place in the queue: no open call was waiting for it")]
     WaiterDropped {
-        /// The request.
+        /// The acquire's request ID.
         request: RequestId,
     },
-    /// The acquire waited as long as it wanted. The tables are unchanged.
+    /// The acquire reached its maximum wait time without getting a worker.
     #[error("request {request} has waited for as long as it asked to, and got no worker")]
     WaiterExpired {
-        /// The request.
+        /// The acquire's request ID.
         request: RequestId,
     },
-    /// The acquire was cancelled. The tables are unchanged.
+    /// The acquire was cancelled.
     #[error("request {request} was cancelled")]
     RequestCancelled {
-        /// The request.
+        /// The acquire's request ID.
         request: RequestId,
     },
-    /// Log time is past `not_after`, or the seq is below what was answered. The tables are unchanged.
+    /// The request's `not_after` time has passed, or the client has already acknowledged its sequence number.
     #[error("request {request} is too old")]
     RequestTooOld {
-        /// The request.
+        /// The ID of the expired request.
         request: RequestId,
     },
-    /// The id was used for another request. The tables are unchanged.
+    /// The request ID was already used for a different request.
     #[error("request id {request} was used for another request")]
     RequestIdReused {
-        /// The request.
+        /// The reused request ID.
         request: RequestId,
     },
-    /// `not_after` lies too far ahead. The tables are unchanged.
+    /// The request's `not_after` time is too far in the future.
     #[error("not_after of request {request} is beyond {latest}")]
     WindowTooLong {
-        /// The request.
+        /// The ID of the request.
         request: RequestId,
-        /// The latest that is allowed now.
+        /// The latest `not_after` time that is currently allowed.
         latest: LogTime,
     },
-    /// The client has too many unanswered outcomes, or the group too many in all. The tables are unchanged.
+    /// The client has too many unacknowledged outcomes, or the cluster's outcome table is full.
     #[error("there are {limit} answers already that are kept for retries")]
     TooManyOutcomes {
-        /// The bound that was met.
+        /// The limit that was reached.
         limit: u64,
     },
-    /// The same request was refused before; this is what remains of the first answer. The tables are unchanged.
+    /// The request is a retry of one that was refused. Only the code of the original refusal was kept.
     #[error("this request was refused before, at revision {revision}: {code}")]
     RefusedBefore {
-        /// What the first answer was.
+        /// The code of the original refusal.
         code: RefusalCode,
-        /// The revision of the first answer.
+        /// The revision of the original refusal.
         revision: Revision,
     },
-    /// The mark is unknown, too old, or the replica reported already or is no voter. The tables are unchanged.
+    /// The digest mark is unknown or too old, or the replica has already reported or is not a voter.
     #[error("digest report for mark {mark} is not wanted")]
     DigestNotWanted {
-        /// The mark.
+        /// The revision of the mark.
         mark: Revision,
     },
-    /// The level is not above the present one, or unknown here. The tables are unchanged.
+    /// The requested feature level is not above the current one.
     #[error("the feature level is {current} already")]
     FeatureLevel {
-        /// The present level.
+        /// The cluster's current feature level.
         current: u32,
     },
-    /// There is nothing to do of what was asked for. The tables are unchanged.
+    /// The command has no work left to do.
     #[error("nothing is due")]
     NothingOwed,
-    /// The group's feature level does not have this yet. The tables are unchanged.
+    /// The command requires a higher feature level than the cluster has.
     #[error("the feature level is {current}, and this needs {needed}")]
     LevelTooLow {
-        /// The present level.
+        /// The cluster's current feature level.
         current: u32,
-        /// The level that has it.
+        /// The feature level that the command requires.
         needed: u32,
     },
-    /// An account of that name exists, with another secret. The tables are unchanged.
+    /// An account with this name and a different secret already exists.
     #[error("account {account} exists already")]
     AccountExists {
-        /// The account.
+        /// The existing account.
         account: AccountId,
     },
-    /// No such account. The tables are unchanged.
+    /// The account does not exist.
     #[error("account {account} not found")]
     AccountNotFound {
-        /// The account asked for.
+        /// The requested account.
         account: AccountId,
     },
-    /// As many agents have joined by it as may, or the agent was removed since it was made. The tables are unchanged.
+    /// The join account has no uses left, or was created before the agent was removed.
     #[error("account {account} admits no more agents, or is older than the removal of this one")]
     JoinSpent {
-        /// The account.
+        /// The join account.
         account: AccountId,
     },
-    /// There are as many accounts as there may be. The tables are unchanged.
+    /// The cluster has reached its limit on accounts.
     #[error("there are {limit} accounts already")]
     TooManyAccounts {
-        /// The bound.
+        /// The maximum number of accounts.
         limit: u64,
     },
-    /// A limit of the pool has no room for the job, and the caller does not wait. The tables are unchanged.
+    /// One of the pool's limits holds the job back, and the caller did not ask to wait.
     #[error("a limit of pool {pool} holds the job back: {limit}")]
     LimitReached {
-        /// The pool.
+        /// The requested pool.
         pool: PoolId,
-        /// The limit, in words.
+        /// A description of the limit.
         limit: String,
-        /// How many acquires wait in the pool.
+        /// The number of acquires that are waiting in the pool.
         waiting: u64,
     },
 }
 
 impl Refusal {
-    /// Whether it refuses this copy of a request without being recorded as its answer: another copy may still be done.
+    /// Returns `true` if the refusal applies only to this copy of a request and is not recorded, so that a retry may
+    /// still succeed.
     pub const fn is_unrecorded(&self) -> bool {
         matches!(
             self,
@@ -393,7 +394,8 @@ impl Refusal {
         )
     }
 
-    /// Whether it is small and names what superseded the caller, so that a record of it keeps it whole.
+    /// Returns `true` if the refusal is recorded with its details, because it is small and tells the caller what
+    /// superseded it.
     pub const fn is_recorded_whole(&self) -> bool {
         matches!(
             self,
@@ -406,40 +408,41 @@ impl Refusal {
     }
 }
 
-/// How a lease ended.
+/// The details of how a lease ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseEnd {
-    /// Its job.
+    /// The job of the lease.
     pub job: JobId,
-    /// Why it ended.
+    /// The reason why the lease ended.
     pub cause: Cause,
-    /// The return that followed.
+    /// The ID of the return that followed the lease.
     pub return_id: Token,
 }
 
-/// All violations in one line.
+/// Formats all violations on one line.
 fn show(violations: &[Violation]) -> String {
     let lines: Vec<_> = violations.iter().map(|violation| format!("{} {}", violation.field, violation.why)).collect();
     lines.join("; ")
 }
 
-/// What was asked of the worker, in words.
+/// Formats the selector for an error message, or returns an empty string if there is none.
 fn wanted(selector: &str) -> String {
     if selector.is_empty() { String::new() } else { format!(" with {selector}") }
 }
 
-/// The end of a lease in words, where it is known.
+/// Formats the end of a lease for an error message, or returns an empty string if it is unknown.
 fn ended(end: &Option<LeaseEnd>) -> String {
     let words = |end: &LeaseEnd| format!(": job {}, cause {}, return {}", end.job, end.cause, end.return_id);
     end.as_ref().map_or(String::new(), words)
 }
 
-/// What is wrong with a lease. Tokens only grow, so one above the worker's newest was not drawn by this cluster.
+/// Describes why a lease was rejected. Tokens only grow, so an epoch above the worker's current token was not issued by
+/// this cluster.
 fn staleness(presented: &Token, current: &Token) -> &'static str {
     if presented > current { "unknown here, as after a restore from an older backup" } else { "stale" }
 }
 
-/// The holder in words, where there is one.
+/// Formats the current holder for an error message, or returns an empty string if there is none.
 fn holder(job: &Option<JobId>) -> String {
     job.as_ref().map_or(String::new(), |job| format!(", held by job {job}"))
 }

@@ -1,8 +1,10 @@
-//! What is remembered of requests: one small row per outcome, and one per client library.
+//! The rows that deduplicate requests: one small row per recorded outcome, and one per client library instance.
 //!
-//! Invariants
-//! * A row is never trimmed with the lease or the return that it speaks of, only by its own `lives_until`.
-//! * While its waiter stands, or its grant and was never renewed, a row lives, whatever its `not_after`.
+//! # Invariants
+//!
+//! * An outcome is deleted according to its own `lives_until`, never together with the lease or return that it refers
+//!   to.
+//! * An outcome outlives its `not_after` time while its waiter exists or its grant has not been renewed.
 
 use std::sync::Arc;
 
@@ -14,126 +16,127 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::time::LogTime;
 use crate::worker::StateKind;
 
-/// The first answer to a request.
+/// The recorded outcome of a request, from which retries are answered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeRow {
-    /// What the request was; `None` where it was cancelled before it was seen.
+    /// The hash of the request's contents, or `None` if it was cancelled before it arrived.
     pub identity: Option<Identity>,
-    /// The request's own bound; where it was cancelled before it was seen, the one that the cancellation named.
+    /// The request's `not_after` time. If it was cancelled before it arrived, this is the time that the cancellation
+    /// gave.
     pub not_after: LogTime,
-    /// Until when the answer is given.
+    /// The time until which retries are answered from this row.
     pub lives_until: LogTime,
-    /// The answer.
+    /// The stored form of the response.
     pub record: Record,
-    /// The revision of the answer.
+    /// The revision of the response.
     pub revision: Revision,
 }
 
-/// What remains of an answer.
+/// The compact form in which the response to a request is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// The acquire waits.
+    /// The acquire is waiting.
     Waiting {
-        /// Its waiter.
+        /// The acquire's waiter.
         waiter: WaiterId,
     },
-    /// The acquire has, or had, a worker.
+    /// The acquire was granted a worker. Its lease may have ended since.
     Granted {
-        /// The worker.
+        /// The granted worker.
         worker: WorkerId,
-        /// The epoch.
+        /// The epoch of the lease.
         epoch: Token,
     },
     /// The acquire was cancelled.
     Cancelled,
     /// No replica confirmed that the waiter's client was connected.
     Dropped,
-    /// The waiter waited long enough.
+    /// The waiter reached its maximum wait time.
     Expired,
     /// The waiter's pool was deleted.
     PoolGone {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
     },
-    /// The return began.
+    /// A worker's return began.
     Returned {
-        /// The worker.
+        /// The returned worker.
         worker: WorkerId,
-        /// The return.
+        /// The ID of the return.
         return_id: Token,
     },
-    /// The pool was created or changed.
+    /// A pool was created or updated.
     PoolSaved {
-        /// The pool.
+        /// The saved pool.
         pool: PoolId,
-        /// Its generation.
+        /// The pool's resulting generation.
         generation: u64,
     },
     /// The pool was deleted.
     PoolDeleted {
-        /// The pool.
+        /// The deleted pool.
         pool: PoolId,
     },
-    /// The operation was accepted.
+    /// An operator action was accepted.
     Operated {
-        /// The worker.
+        /// The affected worker.
         worker: WorkerId,
-        /// Its generation.
+        /// The worker's resulting generation.
         generation: u64,
-        /// Its state then.
+        /// The worker's state after the action.
         state: StateKind,
     },
     /// The job key was unblocked.
     JobKeyUnblocked {
-        /// The pool.
+        /// The pool in which the key was blocked.
         pool: PoolId,
-        /// The key.
+        /// The unblocked job key.
         key: Arc<str>,
     },
     /// The probe was resumed.
     ProbeResumed {
-        /// The pool.
+        /// The pool that has the probe.
         pool: PoolId,
-        /// The probe.
+        /// The name of the probe.
         probe: Arc<str>,
     },
     /// The waiter's job key was blocked when its turn came.
     JobKeyBlocked {
-        /// The refusal.
+        /// The refusal to return to a retry.
         refusal: Box<Refusal>,
     },
-    /// The cancellation was done.
+    /// An acquire was cancelled by this request.
     Cancellation {
-        /// What the acquire had come to.
+        /// The state that the acquire was in when it was cancelled.
         was: PriorState,
     },
     /// The request was refused.
     Refused {
-        /// Why.
+        /// The code of the refusal.
         code: RefusalCode,
-        /// The refusal itself, where it is small and says what superseded the caller.
+        /// The full refusal, if it is small and tells the caller what superseded it.
         refusal: Option<Box<Refusal>>,
     },
-    /// The acquire has, or had, several workers.
+    /// The acquire was granted several workers. Their leases may have ended since.
     GrantedAll {
-        /// Each with its epoch.
+        /// The granted workers, each with the epoch of its lease.
         leases: Vec<(WorkerId, Token)>,
     },
 }
 
-/// What is remembered of a client library.
+/// The deduplication state of one client library instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClientRow {
-    /// Every seq below was answered; such requests are refused.
+    /// The sequence number below which the client has acknowledged all responses. Such requests are refused.
     pub answered_below: u64,
-    /// The row is kept until then: no older request can come later.
+    /// The time until which the row is kept. No earlier request of the client can be accepted after that.
     pub lives_until: LogTime,
-    /// Rows kept for it.
+    /// The number of outcomes recorded for the client.
     pub rows: u64,
 }
 
 impl ClientRow {
-    /// Keeps the row as long as the outcome of a request that is remembered until then, if there is an end to it.
+    /// Extends the row's life to cover an outcome that expires at `until`, unless that outcome has no expiry time.
     pub(crate) fn outlive(&mut self, until: LogTime) {
         if until < LogTime::MAX {
             self.lives_until = self.lives_until.max(until);

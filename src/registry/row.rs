@@ -1,12 +1,14 @@
-//! The rows of the durable copy: tables, keys, and the types of what lives only on disk.
+//! The storage format: table tags, row keys, and the types of rows that exist only on disk.
 //!
-//! A key is the table's tag, then the parts of the row's name: text ends with a zero byte, numbers are big-endian, so
-//! that rows sort as people expect and a worker's or pool's rows are one range. A value is a format version byte and
-//! postcard. Hot rows are the state's memory; cold rows (events, returns, runs, evidence) exist only here, and the
-//! memory keeps their keys and hashes.
+//! A key is the table's tag followed by the parts of the row's name. Strings end with a zero byte and numbers are
+//! big-endian, so rows sort naturally and the rows of one worker or pool form a contiguous range. A value is a format
+//! version byte followed by a postcard encoding. Hot rows are also held in memory. Cold rows (events, returns, runs,
+//! jobs and evidence) exist only on disk, and memory holds just their keys and hashes.
 //!
-//! Invariants
-//! * Keys of different rows differ: text parts hold no zero byte (checked when a name enters the state).
+//! # Invariants
+//!
+//! * Different rows have different keys, because string parts contain no zero byte. This is checked when a name enters
+//!   the state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,56 +30,56 @@ use crate::time::{LogTime, Moment};
 use crate::waiter::Waiter;
 use crate::worker::{Cause, Cleaning, Verdict, Worker};
 
-/// Version of the values' encoding.
+/// The version of the encoding of row values.
 pub const FORMAT: u8 = 1;
 
-/// The tables; the number is the first byte of every key.
+/// The tables in durable storage. The discriminant is the first byte of each row's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Table {
-    /// The last applied revision; the only table outside the digest.
+    /// The last applied revision. This is the only table that the digest does not cover.
     Applied = 1,
-    /// Log time, term, counters, feature level.
+    /// The cluster-wide row with log time, term, counters and feature level.
     Group = 2,
-    /// Pools.
+    /// Pools, by name.
     Pool = 3,
-    /// Frozen plans by (pool, generation).
+    /// Earlier pool settings that open runs still use, by pool and generation.
     Plan = 4,
-    /// Classes by (pool, number): their labels.
+    /// The labels of each class, by pool and class number.
     Class = 5,
-    /// Agents with their sessions.
+    /// Agents and their sessions, by agent ID.
     Agent = 6,
-    /// Workers.
+    /// Workers, by pool and name.
     Worker = 7,
-    /// Waiters.
+    /// Waiting acquires, by waiter ID.
     Waiter = 8,
-    /// Outcomes of requests.
+    /// The recorded outcomes of requests, by request ID.
     Outcome = 9,
-    /// Clients with their `answered_below`.
+    /// The deduplication state of clients, by client ID.
     Client = 10,
-    /// Digest marks with their reports.
+    /// Digest marks and their reports, by revision.
     Mark = 11,
-    /// Statistics by pool.
+    /// Statistics, by pool.
     Statistics = 12,
-    /// Job keys by (pool, key).
+    /// Job keys with strikes, by pool and key.
     JobKey = 13,
-    /// Where a restored cluster begins.
+    /// The token and revision at which a restored cluster begins.
     Lineage = 14,
-    /// Accounts.
+    /// Accounts, by name.
     Account = 15,
-    /// How many workers a waiter wants, where that is more than one.
+    /// The number of workers that a waiter wants, stored only if it is more than one.
     Count = 16,
-    /// The caches that a worker has had lately, in a pool that chooses by them.
+    /// The caches that each worker recently had, in pools that choose workers by cache.
     Warm = 17,
-    /// The team of an account that was given one.
+    /// The team of each account that has one.
     Team = 18,
-    /// The last visits to a worker's jobs.
+    /// The most recent visits to each worker's jobs.
     Visit = 19,
-    /// The `since` of a team's line in a shared pool, by its first waiter.
+    /// The effective arrival time of a team's line in a shared pool, by the line's first waiter.
     Since = 20,
-    /// The waiter for which a worker's job was asked to make way.
+    /// The waiter for which each worker's job is being preempted.
     Asked = 21,
-    /// What a team has had of a pool, by (pool, team).
+    /// The accumulated usage of each team, by pool and team.
     Usage = 22,
     /// The check that a worker last failed, until it passes again.
     FailedCheck = 23,
@@ -85,41 +87,42 @@ pub enum Table {
     PoolChecks = 24,
     /// The recent successes and failures of a pool's jobs.
     JobResults = 25,
-    /// Cold: the events of an entry, by revision.
+    /// The events of each log entry, by revision. This table is cold.
     Event = 32,
-    /// Cold: returns by (worker, return).
+    /// Returns, by worker and return ID. This table is cold.
     Return = 33,
-    /// Cold: runs with their receipts by (worker, return, run).
+    /// Cleaning runs and their receipts, by worker, return ID and run. This table is cold.
     Run = 34,
-    /// Cold: the evidence of a worker's Maintenance.
+    /// The evidence for each worker's Maintenance. This table is cold.
     Evidence = 35,
-    /// Cold: ended jobs by their returns, the newest first.
+    /// Ended jobs by return ID, newest first. This table is cold.
     Job = 36,
 }
 
-/// One return, written when it ends, and before that only if rows are taken while it is open.
+/// The stored record of a return. It is written when the return ends, and also earlier if changes are persisted while
+/// it is open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnRow {
-    /// The worker.
+    /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The return: the token of its first run.
+    /// The ID of the return, which is the token of its first run.
     pub return_id: Token,
-    /// Why the worker is cleaned.
+    /// The reason why the worker is cleaned.
     pub cause: Cause,
-    /// The lease that ended, if one did.
+    /// The epoch of the lease that preceded the return, if any.
     pub epoch: Option<Token>,
-    /// Its job.
+    /// The job of the preceding lease, if any.
     pub job: Option<JobId>,
-    /// How its holder judged the worker.
+    /// The outcome that the holder of the preceding lease reported, if any.
     pub outcome: Option<JobOutcome>,
-    /// When it began.
+    /// The moment at which the return began.
     pub began: Moment,
-    /// How it ended; `None` while it is open.
+    /// The end of the return, or `None` while it is open.
     pub end: Option<ReturnEnd>,
 }
 
 impl ReturnRow {
-    /// The row of the return that a worker is cleaned in.
+    /// Builds the row of the return that `cleaning` belongs to.
     pub(crate) fn of(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
         Self {
             worker: worker.clone(),
@@ -134,137 +137,137 @@ impl ReturnRow {
     }
 }
 
-/// The end of a return.
+/// The result and end time of a return.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnEnd {
-    /// How it ended.
+    /// The result of the return.
     pub result: ReturnResult,
-    /// Runs used.
+    /// The number of cleaning attempts used.
     pub attempts: u32,
-    /// When.
+    /// The moment at which the return ended.
     pub ended: Moment,
 }
 
-/// One run of a return, written when it is closed.
+/// The stored record of a cleaning run, written when the run is closed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRow {
-    /// The run.
+    /// The token of the run.
     pub run: Token,
-    /// Its attempt.
+    /// The run's attempt number, starting at 1.
     pub attempt: u32,
-    /// The agent that had it.
+    /// The agent that the run was assigned to.
     pub agent: AgentId,
-    /// The session in which it was closed, if one was live.
+    /// The agent's live session when the run was closed, if any.
     pub session: Option<SessionId>,
-    /// The frozen plan's generation.
+    /// The generation of the plan that the run used.
     pub generation: u64,
-    /// When it was assigned.
+    /// The moment at which the run was assigned.
     pub assigned: Moment,
-    /// When the agent said that it is queued.
+    /// The moment at which the agent reported the run as queued.
     pub queued: Option<Moment>,
-    /// When the agent said that it started.
+    /// The moment at which the agent reported the run as started.
     pub started: Option<Moment>,
-    /// When it was closed.
+    /// The moment at which the run was closed.
     pub closed: Moment,
-    /// How it was judged.
+    /// The verdict on the run.
     pub verdict: Verdict,
-    /// What the agent observed, where it reported.
+    /// The agent's report, if it sent one.
     pub report: Option<Report>,
 }
 
-/// A report as it is kept.
+/// The stored form of an agent's cleaning report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The receipt, its texts cut to their bounds.
+    /// The receipt, with its evidence truncated to the size limit.
     pub receipt: Receipt,
-    /// Digest of the receipt as the log has it, uncut.
+    /// The digest of the untruncated receipt as it appears in the log.
     pub digest: ReceiptDigest,
 }
 
-/// Bytes that are not the value of a row of this version.
+/// An error from decoding a stored row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("row does not decode: {0}")]
 pub struct RowError(pub String);
 
-/// The key of a revision's events.
+/// Returns the key of the row that holds a revision's events.
 pub fn events_key(revision: Revision) -> Vec<u8> {
     key(Table::Event, |key| key.number(revision.0))
 }
 
-/// The revision of the key of events; `None` where it is another row's.
+/// Returns the revision in the key of an events row, or `None` if the key belongs to another table.
 pub fn events_revision(key: &[u8]) -> Option<Revision> {
     let revision = key.strip_prefix(&[Table::Event as u8])?.try_into().ok()?;
     Some(Revision(u64::from_be_bytes(revision)))
 }
 
-/// The key of a pool.
+/// Returns the key of a pool's row.
 pub fn pool_key(pool: &PoolId) -> Vec<u8> {
     key(Table::Pool, |key| key.text(pool.as_str()))
 }
 
-/// The key of a worker.
+/// Returns the key of a worker's row.
 pub fn worker_key(worker: &WorkerId) -> Vec<u8> {
     key(Table::Worker, |key| key.worker(worker))
 }
 
-/// What the keys of all workers of a pool begin with.
+/// Returns the key prefix of all workers of a pool.
 pub fn worker_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Worker, |key| key.text(pool.as_str()))
 }
 
-/// The key of a return.
+/// Returns the key of a return's row.
 pub fn return_key(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Return, |key| key.worker(worker).number(return_id.0))
 }
 
-/// What the keys of all returns of a pool begin with.
+/// Returns the key prefix of all returns of a pool.
 pub fn return_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Return, |key| key.text(pool.as_str()))
 }
 
-/// The key of a run.
+/// Returns the key of a run's row.
 pub fn run_key(worker: &WorkerId, return_id: Token, run: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0).number(run.0))
 }
 
-/// What the keys of all runs of a return begin with.
+/// Returns the key prefix of all runs of a return.
 pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0))
 }
 
-/// The key of the evidence of a worker's Maintenance.
+/// Returns the key of the evidence for a worker's Maintenance.
 pub fn evidence_key(worker: &WorkerId) -> Vec<u8> {
     key(Table::Evidence, |key| key.worker(worker))
 }
 
-/// The key of the job that a return has followed. The token is inverted, so that a list begins with the newest.
+/// Returns the key of the ended job that preceded a return. The token is inverted so that the newest job sorts first.
 pub fn ended_job_key(return_id: Token) -> Vec<u8> {
     key(Table::Job, |key| key.number(!return_id.0))
 }
 
-/// An ended job and its return, from its row.
+/// Decodes the row of an ended job into its return ID and the job.
 pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
     let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("key is malformed".into()))?;
     Ok((Token(!u64::from_be_bytes(*inverted)), decode(value)?))
 }
 
-/// A worker from its row's value.
+/// Decodes the value of a worker's row.
 pub fn decode_worker(value: &[u8]) -> Result<Worker, RowError> {
     decode(value)
 }
 
-/// A pool from its row's value.
+/// Decodes the value of a pool's row.
 pub fn decode_pool(value: &[u8]) -> Result<Pool, RowError> {
     decode(value)
 }
 
-/// The events of a revision, in the order of their ordinals, from their row's value.
+/// Decodes the events of one revision, in ordinal order.
 pub fn decode_events(value: &[u8]) -> Result<Vec<Event>, RowError> {
     decode(value)
 }
 
-/// Puts the bytes of the events of one entry at the end of a buffer, as [`append`] would. They have their time in common, and most
-/// of them their labels: these are encoded once.
+/// Appends the encoding of one entry's events, producing the same bytes as [`append`]. The events share their time and
+/// often their labels, so those are encoded once and copied.
 pub(crate) fn append_events(events: &[Event], bytes: &mut Vec<u8>) {
     append(&events.len(), bytes);
     let mut time = 0..0;
@@ -289,24 +292,24 @@ pub(crate) fn append_events(events: &[Event], bytes: &mut Vec<u8>) {
     }
 }
 
-/// How many events a row has, and when they happened, from its value. What follows the first one's time is not looked at.
+/// Returns the number of events in a row and their time, without decoding the rest of the value.
 pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
     let body = value.strip_prefix(&[FORMAT]).ok_or_else(|| RowError("format is unknown".into()))?;
-    // A list is its length and its items, an item its fields one after the other, and the time is an event's first.
+    // A list is encoded as its length followed by its items, and the time is the first field of an event.
     postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
 }
 
-/// A return from its row's value.
+/// Decodes the value of a return's row.
 pub fn decode_return(value: &[u8]) -> Result<ReturnRow, RowError> {
     decode(value)
 }
 
-/// Puts the bytes of a run's row at the end of a buffer. Its report is not in `row` but beside it, with the bytes of the receipt,
-/// after the version of their format.
+/// Appends the encoding of a run's row. The report is passed separately from `row`, as the encoded receipt without its
+/// version byte and the receipt's digest.
 pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, bytes: &mut Vec<u8>) {
     append(row, bytes);
     if let Some((receipt, digest)) = report {
-        // A row ends with its report: one byte says whether there is one, then come its fields.
+        // The report is the last field, so replace its `None` byte with `Some` and append its fields.
         bytes.pop();
         bytes.push(1);
         bytes.extend_from_slice(receipt);
@@ -314,69 +317,69 @@ pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, b
     }
 }
 
-/// A run from its row's value.
+/// Decodes the value of a run's row.
 pub fn decode_run(value: &[u8]) -> Result<RunRow, RowError> {
     decode(value)
 }
 
-/// Evidence from its row's value.
+/// Decodes the value of an evidence row.
 pub fn decode_evidence(value: &[u8]) -> Result<Evidence, RowError> {
     decode(value)
 }
 
-/// A job key from its row's value.
+/// Decodes the value of a job key's row.
 pub fn decode_job_key(value: &[u8]) -> Result<JobKey, RowError> {
     decode(value)
 }
 
-/// An account from its row's value.
+/// Decodes the value of an account's row.
 pub fn decode_account(value: &[u8]) -> Result<Account, RowError> {
     decode(value)
 }
 
-/// The name in an account's key.
+/// Extracts the account name from a row key, or returns `None` if it is not an account's key.
 pub fn account_name(key: &[u8]) -> Option<AccountId> {
     crate::table::KeyParts(key.strip_prefix(&[Table::Account as u8])?).text().map(AccountId)
 }
 
-/// The pool and the key of a job key's key.
+/// Extracts the pool and job key from a row key, or returns `None` if it belongs to another table.
 pub fn job_key_name(key: &[u8]) -> Option<JobKeyId> {
     let mut parts = crate::table::KeyParts(key.strip_prefix(&[Table::JobKey as u8])?);
     Some((PoolId(parts.text()?), parts.text()?))
 }
 
-/// What the keys of all job keys of a pool begin with.
+/// Returns the key prefix of all job keys of a pool.
 pub fn job_key_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::JobKey, |key| key.text(pool.as_str()))
 }
 
-/// A waiter from its row's value.
+/// Decodes the value of a waiter's row.
 pub fn decode_waiter(value: &[u8]) -> Result<Waiter, RowError> {
     decode(value)
 }
 
-/// A waiter that wants several workers, and how many, from its row.
+/// Decodes a row of the `Count` table into the waiter and the number of workers that it wants.
 pub fn decode_count(key: &[u8], value: &[u8]) -> Result<(WaiterId, u32), RowError> {
     let waiter = key.strip_prefix(&[Table::Count as u8]).and_then(|number| number.try_into().ok());
     let waiter = waiter.ok_or_else(|| RowError("key has no waiter".into()))?;
     Ok((WaiterId(u64::from_be_bytes(waiter)), decode(value)?))
 }
 
-/// The labels of a class from its row's value.
+/// Decodes the labels from the value of a class's row.
 pub fn decode_class(value: &[u8]) -> Result<Arc<crate::selector::Labels>, RowError> {
     decode(value)
 }
 
-/// The key of a class.
+/// Returns the key of a class's row.
 pub fn class_key(pool: &PoolId, class: u32) -> Vec<u8> {
     key(Table::Class, |key| key.text(pool.as_str()).ordinal(class))
 }
 
-/// Room for a row's value from the start: most rows are shorter, and growing byte by byte to their length takes several
-/// allocations and two to four times as long.
+/// The bytes to preallocate for a row's value. Most rows are shorter, and growing from empty takes several allocations
+/// and two to four times as long.
 const ROW_BYTES: usize = 256;
 
-/// The bytes of a row's value.
+/// Encodes a row's value, prefixed with the format version.
 pub(crate) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ROW_BYTES);
     bytes.push(FORMAT);
@@ -384,7 +387,7 @@ pub(crate) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
     bytes
 }
 
-/// A row from its value's bytes.
+/// Decodes a row's value, rejecting an unknown format version and trailing bytes.
 pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
     match value.split_first() {
         Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
@@ -396,14 +399,14 @@ pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
     }
 }
 
-/// The bytes of a key.
+/// Builds a row key for `table`, with `write` appending its parts.
 fn key(table: Table, write: impl for<'a> FnOnce(Key<'a>) -> Key<'a>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(48);
     write(Key::new(table, &mut bytes));
     bytes
 }
 
-/// A key in the making, at the end of a buffer.
+/// A builder that appends a row key to a buffer.
 pub(crate) struct Key<'a>(&'a mut Vec<u8>);
 
 impl<'a> Key<'a> {

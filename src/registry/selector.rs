@@ -1,9 +1,10 @@
-//! Label selectors: the syntax tree of the Kubernetes grammar and its evaluation.
+//! Label selectors in the Kubernetes grammar: their syntax tree and evaluation.
 //!
-//! Parsing is in `wire`. Evaluation follows Kubernetes: `NotIn` and `DoesNotExist` hold where the key is absent.
+//! The `wire` crate parses selectors. As in Kubernetes, `NotIn` and `DoesNotExist` match if the key is absent.
 //!
-//! Invariants
-//! * [`Selector::new`] sorts and removes doubles, so that equal selectors are equal keys of the class cache.
+//! # Invariants
+//!
+//! * [`Selector::new`] sorts and deduplicates the requirements, so equivalent selectors are equal as cache keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,19 +12,19 @@ use std::sync::{Arc, LazyLock};
 
 use serde::{Deserialize, Serialize};
 
-/// Labels of a worker: what classes are made of and selectors ask about.
+/// The key-value labels of a worker or job, which selectors match against.
 pub type Labels = BTreeMap<Arc<str>, Arc<str>>;
 
-/// Labels or annotations that several share. Most jobs and workers have none, and need no memory for that.
+/// Copies labels or annotations into an `Arc`. Most jobs and workers have none, and these share one empty allocation.
 pub(crate) fn share(labels: &Labels) -> Arc<Labels> {
     static NONE: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
     if labels.is_empty() { NONE.clone() } else { Arc::new(labels.clone()) }
 }
 
-/// All requirements must hold; none means every worker.
+/// A label selector, which matches if all its requirements hold. An empty selector matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Selector {
-    /// Sorted and distinct.
+    /// The requirements, sorted and without duplicates.
     pub requirements: Vec<Requirement>,
 }
 
@@ -32,37 +33,37 @@ pub struct Selector {
 pub struct Requirement {
     /// The label's key.
     pub key: Arc<str>,
-    /// What must hold of it.
+    /// The condition that the label must satisfy.
     pub condition: Condition,
 }
 
-/// What a requirement asks of its key.
+/// The condition that a requirement places on a label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Condition {
-    /// Present, with one of these values (`=`, `==`, `in`).
+    /// The label is present and has one of these values (`=`, `==`, `in`).
     In(BTreeSet<Arc<str>>),
-    /// Absent, or with none of these values (`!=`, `notin`).
+    /// The label is absent or has none of these values (`!=`, `notin`).
     NotIn(BTreeSet<Arc<str>>),
-    /// Present with any value (`key`).
+    /// The label is present with any value (`key`).
     Exists,
-    /// Absent (`!key`).
+    /// The label is absent (`!key`).
     DoesNotExist,
 }
 
 impl Selector {
-    /// A selector of these requirements in canonical order.
+    /// Creates a selector from these requirements, sorting and deduplicating them.
     pub fn new(mut requirements: Vec<Requirement>) -> Self {
         requirements.sort();
         requirements.dedup();
         Self { requirements }
     }
 
-    /// Whether all requirements hold of `labels`.
+    /// Returns `true` if `labels` satisfy all requirements.
     pub fn matches(&self, labels: &Labels) -> bool {
         self.requirements.iter().all(|requirement| requirement.matches(labels))
     }
 
-    /// As people type it: `a=b` for one value, `a in (b,c)` for several.
+    /// Formats the selector as a user would type it: `a=b` for one value, and `a in (b,c)` for several.
     pub fn typed(&self) -> String {
         let requirement = |requirement: &Requirement| {
             let only = |values: &BTreeSet<Arc<str>>| values.first().filter(|_| values.len() == 1).cloned();
@@ -78,7 +79,7 @@ impl Selector {
 }
 
 impl Requirement {
-    /// Whether this requirement holds of `labels`.
+    /// Returns `true` if `labels` satisfy this requirement.
     pub fn matches(&self, labels: &Labels) -> bool {
         let value = labels.get(&self.key);
         match &self.condition {

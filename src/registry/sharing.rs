@@ -1,15 +1,20 @@
-//! Fair sharing of a pool: the settings `share_by`, `make_way` and `limits`, and the order in which they put waiting jobs.
+//! Fair sharing of a pool: the settings `share_by`, `make_way` and `limits`, and the order in which they put waiting
+//! jobs.
 //!
-//! All three go by the labels of jobs. A free worker goes to the waiter with the least `Turn` among those that no limit holds back:
-//! to the team that has the fewest workers now. Past use does not count, so a team that used idle workers owes nothing.
+//! All three settings use job labels. A free worker goes to the waiter with the lowest `Turn` among those that no limit
+//! holds back, which favors the team that currently holds the fewest workers. Past usage does not count, so a team is
+//! not penalized for having used idle workers. Grants are made in `apply/turns.rs` and preemptions in
+//! `apply/make_way.rs`.
 //!
-//! Invariants (judged by `check/sharing.rs`)
-//! * A free worker goes to no team while one with fewer waits for it, unless somebody is late.
+//! # Invariants
+//!
+//! These are verified by `check/sharing.rs`.
+//!
+//! * A free worker never goes to a team while a team with fewer workers waits for it, unless some waiter is overdue.
 //! * No grant exceeds a limit.
-//! * Only leases that match `make_way` are asked to end, and only for waiters that do not. So there is no cycle.
-//! * No worker is free while the first in turn for it wants one worker.
-//!
-//! Never here: granting and asking, see `apply/turns.rs` and `apply/make_way.rs`.
+//! * Only leases that match `make_way` are preempted, and only for waiters that do not match it, so preemption cannot
+//!   cycle.
+//! * No worker stays free while the first waiter in turn for it wants a single worker.
 
 mod groups;
 pub(crate) mod index;
@@ -29,101 +34,106 @@ use crate::waiter::Place;
 use crate::warm::TEAM_LABEL;
 pub(crate) use rows::Counted;
 
-/// The actor of the drain by which a job is asked to make way.
+/// The actor name recorded in the drain that preempts a job.
 pub const MAKE_WAY_ACTOR: &str = "make_way";
 
-/// The value of the label that `share_by` names; empty for jobs without it, and where it is not set.
+/// A team name, which is the value of the job label that `share_by` names. It is empty if the job lacks the label or
+/// `share_by` is not set.
 pub type Team = Arc<str>;
 
-/// One count of leases: a limit by its position, and the value of its label `each`.
+/// Identifies a count of leases by the index of its limit and the value of the limit's `each` label.
 pub(crate) type Counter = (u8, Arc<str>);
 
-/// All in which a job counts.
+/// All the counters that a job counts toward.
 pub(crate) type Counters = Arc<[Counter]>;
 
-/// How a pool is shared.
+/// The settings that determine how a pool is shared among teams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sharing {
-    /// The job label that says whose job it is.
+    /// The job label whose value names the job's team.
     pub share_by: Option<Arc<str>>,
-    /// The jobs that run on what is left, and are stopped when others wait.
+    /// The selector for preemptible jobs, which run on spare workers and are stopped when other jobs wait.
     pub make_way: Option<Selector>,
-    /// Caps on the workers that jobs have at once.
+    /// The limits on how many workers certain jobs may hold at once.
     pub limits: Vec<Limit>,
 }
 
-/// A cap on the workers that some jobs have at once.
+/// A limit on how many workers a set of jobs may hold at once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
-    /// Which jobs, by their labels.
+    /// The selector for the jobs that the limit applies to.
     pub jobs: Selector,
-    /// A job label of which each value counts by itself. Jobs without it count as one value.
+    /// A job label whose values are each limited separately. Jobs without the label count as one value.
     pub each: Option<Arc<str>>,
-    /// How many workers.
+    /// The maximum number of workers.
     pub workers: u32,
 }
 
 /// A limit as it applies to one job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedLimit {
-    /// The limit.
+    /// The limit that applies.
     pub limit: Limit,
-    /// The job's value of its label `each`.
+    /// The job's value for the limit's `each` label.
     pub value: Arc<str>,
 }
 
-/// Jobs whose workers are counted together: a team's, and apart from them those of the team that make way.
+/// A group of jobs whose workers are counted together. Each team has two parties: its preemptible jobs and its other
+/// jobs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Party {
     pub(crate) makes_way: bool,
     pub(crate) team: Team,
 }
 
-/// Where the first waiter of a line stands among those that want the same worker. The least goes first.
+/// The sort key that orders waiters competing for the same worker. The lowest is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Turn {
     pub(crate) makes_way: bool,
-    /// False once its line has stood for longer than `lease.max`.
+    /// `false` once the waiter's line has not been served for longer than `lease.max`.
     pub(crate) in_time: bool,
-    /// How many workers its party has, of those that would do for the least picky waiter. 0 for who is late.
+    /// The number of workers that the waiter's party holds, among those that match the broadest competing selector. 0
+    /// for an overdue waiter.
     pub(crate) has: u64,
-    /// Its rank, but not before its line's `since`. For who is late: since when the line has stood.
+    /// The waiter's rank, but no earlier than its line's `since`. For an overdue waiter, this is the time since which
+    /// its line has waited.
     pub(crate) standing: u64,
     pub(crate) place: Place,
 }
 
-/// Why it was a waiter's turn, for its event.
+/// The reasons why a waiter was served, as recorded in its event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grounds {
-    /// Its team; `None` where the pool has no `share_by`.
+    /// The waiter's team, or `None` if the pool has no `share_by`.
     pub team: Option<Team>,
-    /// How many workers the team had. No other team that waited for this worker had fewer, unless it was late.
+    /// The number of workers that the team held. No other team waiting for this worker held fewer, unless this one was
+    /// overdue.
     pub has: u64,
-    /// Its team had got no worker for longer than `lease.max`.
+    /// Whether the team was overdue, having received no worker for longer than `lease.max`.
     pub late: bool,
-    /// It makes way, so nobody else wanted the worker.
+    /// Whether the job is preemptible, which means that no other job wanted the worker.
     pub makes_way: bool,
-    /// A limit of which it took the last room.
+    /// The limit that this grant filled, if any.
     pub filled: Option<AppliedLimit>,
 }
 
 impl Sharing {
-    /// Whether any of the settings is set.
+    /// Returns `true` if any sharing setting is in use.
     pub fn is_set(&self) -> bool {
         self.share_by.is_some() || self.make_way.is_some() || !self.limits.is_empty()
     }
 
-    /// Whether a job with these labels makes way.
+    /// Returns `true` if a job with these labels is preemptible.
     pub fn makes_way(&self, job_labels: &Labels) -> bool {
         self.make_way.as_ref().is_some_and(|selector| selector.matches(job_labels))
     }
 
-    /// The team of a job.
+    /// Returns the team of a job with these labels.
     pub fn team(&self, job_labels: &Labels) -> Team {
         value(self.share_by.as_ref(), job_labels)
     }
 
-    /// Under which name a job's use is counted.
+    /// Returns the team name under which a job's usage is recorded.
     pub(crate) fn account(&self, job_labels: &Labels) -> Team {
         job_labels.get(self.account_label()).cloned().unwrap_or_default()
     }
@@ -132,7 +142,7 @@ impl Sharing {
         self.share_by.as_deref().unwrap_or(TEAM_LABEL)
     }
 
-    /// The limits that apply to a job.
+    /// Returns the limits that apply to a job with these labels.
     pub fn limits_of(&self, job_labels: &Labels) -> Vec<AppliedLimit> {
         self.counters(job_labels).iter().map(|counter| self.applied(counter)).collect()
     }
@@ -144,11 +154,11 @@ impl Sharing {
     pub(crate) fn counters(&self, job_labels: &Labels) -> Counters {
         let applying = (0..).zip(&self.limits).filter(|(_, limit)| limit.jobs.matches(job_labels));
         let counters: Vec<_> = applying.map(|(at, limit)| (at, value(limit.each.as_ref(), job_labels))).collect();
-        // The empty one is shared.
+        // The empty list needs no allocation.
         if counters.is_empty() { Counters::default() } else { counters.into() }
     }
 
-    /// How many workers the jobs of a counter may have.
+    /// Returns the maximum number of workers for a counter.
     pub(crate) fn bound(&self, counter: &Counter) -> u64 {
         u64::from(self.limits[usize::from(counter.0)].workers)
     }
@@ -186,7 +196,7 @@ fn value(label: Option<&Arc<str>>, job_labels: &Labels) -> Arc<str> {
 }
 
 impl AppliedLimit {
-    /// The jobs that count with this one.
+    /// Returns a selector for the jobs that share this job's count toward the limit.
     pub fn jobs(&self) -> Selector {
         let each = self.limit.each.iter().map(|label| {
             let values = [self.value.clone()].into();
@@ -196,13 +206,13 @@ impl AppliedLimit {
         Selector::new(self.other_terms().chain(each).collect())
     }
 
-    /// The terms of `jobs` that the value of `each` does not settle.
+    /// Returns the requirements of the limit's selector, except those on the `each` label.
     fn other_terms(&self) -> impl Iterator<Item = Requirement> {
         self.limit.jobs.requirements.iter().filter(|term| Some(&term.key) != self.limit.each.as_ref()).cloned()
     }
 }
 
-/// Such as `at most 5 workers for uses-db=yes`.
+/// Formats the limit, for example as `at most 5 workers for uses-db=yes`.
 impl fmt::Display for AppliedLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Limit { each, workers, .. } = &self.limit;

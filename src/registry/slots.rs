@@ -1,14 +1,15 @@
-//! Rows of one kind in numbered slots, with the hash that each has in the digest.
+//! Stores the rows of one table in numbered slots, and tracks each row's hash for the digest. The caller keeps the
+//! mapping from keys to slots.
 //!
-//! The first change of a row notes it, once for the digest and once for the durable copy, since the digest is wanted far more
-//! often. So a row costs either the same however often it changed in between, and nothing where it came and went.
+//! A row's first change marks it as dirty, separately for the digest and for durable storage, since the digest is
+//! needed far more often. A row is therefore hashed or written once however often it changed, and not at all if it was
+//! created and deleted in between.
 //!
-//! Invariants
-//! * After [`Slots::settle`] the digest holds exactly the hashes of the rows that are there.
-//! * A row that the digest lacks is also one that is not written.
-//! * Numbers of slots decide nothing: they differ from replica to replica.
+//! # Invariants
 //!
-//! Never here: how a row is found; its slot is kept by who put it there.
+//! * After [`Slots::settle`], the digest contains exactly the hashes of the existing rows.
+//! * A row that is dirty for the digest is also dirty for storage.
+//! * Slot numbers differ between replicas, so no decision may depend on them.
 
 use serde::Serialize;
 
@@ -17,35 +18,35 @@ use crate::chunks::Chunks;
 use crate::row::Table as Tag;
 use crate::table::{RowHash, RowKey};
 
-/// A row in memory. Its hash is kept as bytes: as a number it would pad every row to 16 bytes.
+/// A row in memory. Its hash is stored as bytes, because a `u128` would force 16-byte alignment on every row.
 #[derive(Debug, Clone)]
 pub(crate) struct Slot<K, V> {
     pub(crate) key: K,
     pub(crate) value: V,
-    /// As the digest has it; zero stands for "no row".
+    /// The hash that the digest currently includes for this row, or zero if none.
     hash: [u8; 16],
-    /// Since the digest had it.
+    /// Whether the row has changed since it was last hashed.
     changed: bool,
-    /// It has changed since it was written.
+    /// Whether the row has changed since it was last written.
     unwritten: bool,
-    /// The durable copy has a row with this key.
+    /// Whether durable storage has a row with this key.
     stored: bool,
 }
 
-/// Rows by the numbers of their slots.
+/// The rows of one table, addressed by slot number.
 #[derive(Debug, Clone)]
 pub(crate) struct Slots<K, V> {
     tag: Tag,
     slots: Chunks<Option<Slot<K, V>>>,
-    /// Slots without a row.
+    /// The empty slots.
     free: Vec<u32>,
-    /// Slots whose rows the digest lacks as they are; a slot that lost its row may be among them.
+    /// The slots whose rows have changed since they were last hashed. Some may have been emptied since.
     changed: Vec<u32>,
-    /// Slots whose rows are not written as they are; as above.
+    /// The slots whose rows have changed since they were last written. Some may have been emptied since.
     unwritten: Vec<u32>,
-    /// Rows of the durable copy that were removed. Others with the same keys may have come since.
+    /// The keys of stored rows that were removed. New rows with the same keys may have been added since.
     removed: Vec<K>,
-    /// How the rows that were removed have moved the digest since it was settled.
+    /// The change in the digest from rows removed since it was last settled.
     moved: u128,
 }
 
@@ -66,17 +67,17 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         self.slots.len() - self.free.len()
     }
 
-    /// A slot that may have no row.
+    /// Returns the row in a slot, or `None` if the slot is empty.
     pub(crate) fn get(&self, at: u32) -> Option<&Slot<K, V>> {
         self.slots.get(at as usize)?.as_ref()
     }
 
-    /// All rows with their slots. Their order differs from replica to replica, and may decide nothing.
+    /// Returns all rows with their slots. The order differs between replicas, so no decision may depend on it.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &Slot<K, V>)> {
         (0..).zip(self.slots.iter()).filter_map(|(at, slot)| Some((at, slot.as_ref()?)))
     }
 
-    /// The row in a slot, to be changed.
+    /// Returns the row in a slot for modification, and marks it as dirty.
     pub(crate) fn edit(&mut self, at: u32) -> Option<&mut V> {
         let slot = self.slots[at as usize].as_mut()?;
         if !slot.changed {
@@ -90,7 +91,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         Some(&mut slot.value)
     }
 
-    /// Puts a row into a slot of its own.
+    /// Adds a row and returns its slot.
     pub(crate) fn add(&mut self, key: K, value: V) -> u32 {
         let at = self.place(Slot { key, value, hash: [0; 16], changed: true, unwritten: true, stored: false });
         self.changed.push(at);
@@ -98,8 +99,8 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         at
     }
 
-    /// Takes in a row of the durable copy, whose bytes have this hash: so it is not encoded again. It takes the place of the row
-    /// in a slot, if one is named. Returns its slot and the movement of the digest.
+    /// Loads a stored row with its known hash, which avoids encoding it again. It replaces the row in slot `over`, if
+    /// given. Returns the slot and the change in the digest.
     pub(crate) fn load(&mut self, over: Option<u32>, key: K, value: V, hash: RowHash) -> (u32, u128) {
         let slot = Slot { key, value, hash: hash.to_le_bytes(), changed: false, unwritten: false, stored: true };
         match over {
@@ -120,7 +121,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         u32::try_from(self.slots.len() - 1).expect("more rows than fit into any memory")
     }
 
-    /// Removes the row in a slot.
+    /// Removes and returns the row in a slot.
     pub(crate) fn remove(&mut self, at: u32) -> Option<V> {
         let slot = self.slots[at as usize].take()?;
         self.free.push(at);
@@ -131,7 +132,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         Some(slot.value)
     }
 
-    /// Gives the digest the rows as they are; how that moves it. The buffer is for their bytes.
+    /// Hashes the changed rows and returns the change in the digest. `buffer` is scratch space for the encoding.
     pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
         let (tag, mut moved) = (self.tag, std::mem::take(&mut self.moved));
         for at in self.changed.drain(..) {
@@ -143,11 +144,11 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         moved
     }
 
-    /// Writes what has changed since the last call. Gives the digest the rows as they are, too, which costs little here; how that
-    /// moves it.
+    /// Writes the rows that changed since the last call. It also hashes them, which is cheap once they are encoded, and
+    /// returns the change in the digest.
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
         let (tag, mut moved) = (self.tag, std::mem::take(&mut self.moved));
-        // First, since a row with the same key may have come after it.
+        // Write deletions first, since a row with the same key may have been added afterward.
         for key in self.removed.drain(..) {
             to.remove(tag, |to| key.write(to));
         }
@@ -165,15 +166,15 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         moved
     }
 
-    /// How many changes [`Slots::write`] would write, or a few more.
+    /// Returns an upper bound on the number of changes that [`Slots::write`] would write.
     pub(crate) fn changes_count(&self) -> usize {
         self.unwritten.len() + self.removed.len()
     }
 
-    /// How [`Slots::settle`] would move the digest.
+    /// Returns the amount by which [`Slots::settle`] would change the digest.
     pub(crate) fn movement(&self) -> u128 {
         let mut changed = self.changed.clone();
-        // A slot that lost its row and has another may be listed twice.
+        // A slot that was emptied and reused may be listed twice.
         changed.sort_unstable();
         changed.dedup();
         let changed = changed.into_iter().filter_map(|at| self.get(at)).filter(|slot| slot.changed);
@@ -182,13 +183,13 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         moved.fold(self.moved, u128::wrapping_add)
     }
 
-    /// The sum of all rows' hashes, computed anew.
+    /// Recomputes the sum of all row hashes from scratch.
     pub(crate) fn sum(&self) -> u128 {
         let mut buffer = Vec::new();
         self.iter().map(|(_, slot)| self.hash(slot, &mut buffer)).fold(0, u128::wrapping_add)
     }
 
-    /// The hash of a row as it is. The buffer is for its bytes.
+    /// Computes the current hash of a row. `buffer` is scratch space for the encoding.
     fn hash(&self, slot: &Slot<K, V>, buffer: &mut Vec<u8>) -> RowHash {
         hash_of(buffer, self.tag, |to| slot.key.write(to), &slot.value)
     }

@@ -1,10 +1,12 @@
-//! A receipt in its encoded form, and a view that borrows its texts from there.
+//! A receipt in its encoded form, with a view that borrows its strings from the encoding.
 //!
-//! A receipt is most of a report, and has two texts for each step. Every replica hashes it, judges it and stores it. Kept as
-//! bytes it needs no allocation for each text, and is not encoded again for its digest and its row. The view is decoded once.
+//! A receipt makes up most of a cleaning report and has two strings per step. Every replica hashes, evaluates and
+//! stores it. Keeping it as bytes avoids an allocation per string and avoids encoding it again for its digest and its
+//! row. The view is decoded once.
 //!
-//! Invariants
-//! * The bytes decode to a [`Receipt`]. A view has the same fields in the same order.
+//! # Invariants
+//!
+//! * The bytes decode to a [`Receipt`], and the view has the same fields in the same order.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,14 +20,14 @@ use crate::lease::Declaration;
 use crate::row::encode;
 use crate::time::Millis;
 
-/// The bytes of a [`Receipt`]. Those of one frame share a buffer.
+/// An encoded [`Receipt`]. The receipts of one frame share a buffer.
 pub struct EncodedReceipt(Buffer);
 
-/// A receipt's part of a buffer, and its view.
+/// A receipt's bytes within the buffer, and its decoded view.
 type Found<'a> = (&'a [u8], ReceiptView<'a>);
 
 self_cell::self_cell! {
-    /// A buffer together with what borrows from it.
+    /// A shared buffer together with the receipt that borrows from it.
     struct Buffer {
         owner: Arc<[u8]>,
         #[covariant]
@@ -33,7 +35,7 @@ self_cell::self_cell! {
     }
 }
 
-/// A [`Receipt`] with borrowed texts.
+/// A [`Receipt`] with borrowed strings.
 #[derive(Deserialize)]
 #[allow(missing_docs, reason = "`Receipt` documents the fields")]
 pub struct ReceiptView<'a> {
@@ -48,7 +50,7 @@ pub struct ReceiptView<'a> {
     pub took: Millis,
 }
 
-/// A [`StepReceipt`](super::StepReceipt) with borrowed texts.
+/// A [`StepReceipt`](super::StepReceipt) with borrowed strings.
 #[derive(Deserialize)]
 #[allow(missing_docs, reason = "`StepReceipt` documents the fields")]
 pub struct StepView<'a> {
@@ -62,7 +64,7 @@ pub struct StepView<'a> {
     pub evidence: &'a str,
 }
 
-/// A [`CheckReceipt`](super::CheckReceipt) with borrowed texts.
+/// A [`CheckReceipt`](super::CheckReceipt) with borrowed strings.
 #[derive(Deserialize)]
 #[allow(missing_docs, reason = "`CheckReceipt` documents the fields")]
 pub struct CheckView<'a> {
@@ -73,7 +75,8 @@ pub struct CheckView<'a> {
 }
 
 impl EncodedReceipt {
-    /// Reads one from the front of `from`, which is the end of `buffer`.
+    /// Decodes a receipt from the front of `from` and advances the slice. `from` must be a suffix of `buffer`'s
+    /// contents.
     pub(crate) fn read(from: &mut &[u8], buffer: Arc<[u8]>) -> postcard::Result<Self> {
         let found = Buffer::try_new(buffer, |buffer| {
             let whole = &buffer[buffer.len() - from.len()..];
@@ -84,22 +87,22 @@ impl EncodedReceipt {
         found.map(Self).inspect(|receipt| *from = &from[receipt.bytes().len()..])
     }
 
-    /// Its fields, with texts that are not copied.
+    /// Returns the receipt's fields without copying its strings.
     pub fn view(&self) -> &ReceiptView<'_> {
         &self.0.borrow_dependent().1
     }
 
-    /// Decodes it.
+    /// Decodes the receipt into an owned value.
     pub fn decode(&self) -> Receipt {
         read(&mut self.bytes()).expect("the bytes are those of a receipt")
     }
 
-    /// Its digest, which distinguishes the reports of one run.
+    /// Returns the receipt's digest, which distinguishes different reports for the same run.
     pub fn digest(&self) -> ReceiptDigest {
         ReceiptDigest::of(self.bytes())
     }
 
-    /// Its bytes, as frames and rows have them.
+    /// Returns the encoded bytes, as they appear in frames and rows.
     pub(crate) fn bytes(&self) -> &[u8] {
         self.0.borrow_dependent().0
     }
@@ -135,7 +138,7 @@ impl fmt::Debug for EncodedReceipt {
     }
 }
 
-/// As [`Receipt`].
+/// Serializes exactly like [`Receipt`].
 impl Serialize for EncodedReceipt {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         self.decode().serialize(to)
@@ -171,14 +174,14 @@ mod tests {
         }
     }
 
-    /// Each has another value, and some have none.
+    /// Returns measurements that all have different values, with a few missing.
     fn measures() -> Measures {
         let parts: Vec<u8> =
             (0..16).flat_map(|place| if place % 5 == 3 { vec![0] } else { vec![1, place + 1] }).collect();
         postcard::from_bytes(&parts).expect("there are sixteen")
     }
 
-    /// One that is read from these bytes, with one byte after them.
+    /// Decodes a receipt from `bytes` plus a trailing byte, and asserts that the trailing byte is not consumed.
     fn read(mut bytes: Vec<u8>) -> postcard::Result<EncodedReceipt> {
         bytes.push(7);
         let mut from = &bytes[1..];

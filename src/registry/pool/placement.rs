@@ -1,4 +1,4 @@
-//! Where a pool's jobs are placed: in which order, on which of the free workers, and with what from earlier jobs.
+//! The settings that determine the order of a pool's jobs, the choice of workers and the caches that workers keep.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,34 +6,34 @@ use super::stored::StoredPlacement;
 use crate::limits;
 use crate::sharing::Sharing;
 
-/// Which free worker of those that fit is chosen; ties go to the lower id.
+/// The policy for choosing among matching free workers. Ties go to the lower worker ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub enum Policy {
-    /// The one whose last lease ended longest ago: spreads wear.
+    /// Chooses the worker whose last lease ended longest ago, which spreads wear.
     #[default]
     LeastRecentlyUsed,
-    /// The one whose last lease ended last, so that the rest may be shut down.
+    /// Chooses the worker whose last lease ended most recently, so that the others can be shut down.
     MostRecentlyUsed,
-    /// The one with the fewest leases.
+    /// Chooses the worker that has had the fewest leases.
     LeastUsed,
-    /// One that has had the job's caches lately, else as [`Self::MostRecentlyUsed`].
+    /// Chooses a worker that recently had the job's caches, and otherwise behaves like [`Self::MostRecentlyUsed`].
     Warm,
 }
 
-/// How a pool places its jobs.
+/// The settings that determine how a pool assigns jobs to workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "StoredPlacement", into = "StoredPlacement")]
 pub struct Placement {
-    /// How a free worker is chosen.
+    /// The policy for choosing a free worker.
     pub policy: Policy,
-    /// What each worker keeps of its jobs' caches; `None`: nothing.
+    /// The maximum size in bytes of the job caches on each worker, or `None` to keep no caches.
     pub cache_bytes: Option<u64>,
-    /// Who goes first.
+    /// The settings for sharing the pool among teams.
     pub sharing: Sharing,
 }
 
 impl Placement {
-    /// The feature level from which on it may be in the log.
+    /// Returns the feature level that the cluster needs before these settings may enter the log.
     pub fn feature_level(&self) -> u32 {
         let has_caches = self.policy == Policy::Warm || self.cache_bytes.is_some();
         let level = |is_set: bool, level: u32| if is_set { level } else { 0 };

@@ -1,13 +1,13 @@
-//! A refusal without its data: what an outcome row keeps of it.
+//! Refusal codes, the compact form in which refusals are stored in recorded outcomes.
 
 use serde::{Deserialize, Serialize};
 
 use super::Refusal;
 
-/// Makes `RefusalCode` and `Refusal::code` from one list of names.
+/// Generates `RefusalCode` and `Refusal::code` from one list of variant names.
 macro_rules! codes {
     ($($name:ident,)+) => {
-        /// A refusal without its data: what an outcome row keeps.
+        /// The kind of a [`Refusal`] without its details, as stored in a recorded outcome.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "each names the refusal that documents it")]
         pub enum RefusalCode {
@@ -15,7 +15,7 @@ macro_rules! codes {
         }
 
         impl Refusal {
-            /// The refusal without its data.
+            /// Returns the refusal's code.
             pub const fn code(&self) -> RefusalCode {
                 match self {
                     $(Self::$name { .. } => RefusalCode::$name,)+
@@ -27,7 +27,7 @@ macro_rules! codes {
     };
 }
 
-// A code is stored as its place in this list: a new one goes to the end.
+// A code is stored as its index in this list, so new codes must be added at the end.
 codes! {
     NotBootstrapped,
     AlreadyBootstrapped,

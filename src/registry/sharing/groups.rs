@@ -1,16 +1,18 @@
-//! An ordered set whose members are grouped by the limits that they count in.
+//! An ordered set whose members are grouped by the limits that apply to them.
 //!
-//! A full limit holds back a whole group. So the search for the first member that is not held back asks only the first of each group.
+//! A full limit holds back a whole group, so finding the first eligible member only requires checking the first member
+//! of each group.
 
 use std::collections::BTreeSet;
 
 use super::Counters;
 
-/// Members `T` of owners `O`. Two flat sets, since a set for each owner would take three times the memory.
+/// An ordered set of members `T`, grouped by owner `O` and by counters. It uses two flat sets, because a set per owner
+/// would take three times the memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Groups<O, T> {
     members: BTreeSet<(O, Counters, T)>,
-    /// The least member of each group.
+    /// The first member of each group.
     fronts: BTreeSet<(O, T, Counters)>,
 }
 
@@ -31,13 +33,13 @@ impl<O: Ord + Clone, T: Ord + Copy + Default> Groups<O, T> {
         }
     }
 
-    /// The least member of each of an owner's groups, in their order.
+    /// Returns the first member of each of an owner's groups, in order.
     pub(super) fn fronts_of(&self, owner: &O) -> impl Iterator<Item = (T, &Counters)> {
         let from = self.fronts.range((owner.clone(), T::default(), Counters::default())..);
         from.take_while(move |(of, ..)| of == owner).map(|(_, member, counters)| (*member, counters))
     }
 
-    /// The same of all owners.
+    /// Returns the first member of each group of every owner.
     pub(super) fn fronts(&self) -> impl Iterator<Item = (T, &Counters)> {
         self.fronts.iter().map(|(_, member, counters)| (*member, counters))
     }

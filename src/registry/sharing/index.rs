@@ -1,11 +1,12 @@
-//! The index of a shared pool: what each team has, how full each limit is, who waits in which line, and which jobs could make way.
+//! The index of a shared pool: the workers that each team holds, the usage of each limit, the lines of waiters and the
+//! preemptible leases.
 //!
-//! Pools without the settings have none, and pay nothing for it.
+//! Pools without sharing settings have no such index and pay nothing for it. `rows.rs` keeps the index in sync with the
+//! tables.
 //!
-//! Invariants
-//! * It equals one that is built anew from the tables; `State::check` compares them.
+//! # Invariants
 //!
-//! Never here: changes of rows, see `rows.rs`.
+//! * The index always equals one rebuilt from the tables, which `State::check` verifies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -18,38 +19,38 @@ use crate::selector::Labels;
 use crate::time::LogTime;
 use crate::waiter::{Place, QueueKey, Waiter};
 
-/// Sorts before every queue.
+/// A queue key that sorts before all others, for use as a range bound.
 static LEAST: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
 
-/// Leases by the class of their workers.
+/// The number of leases on workers of each class.
 pub(crate) type ByClass = BTreeMap<u32, u64>;
 
-/// The order in which jobs are asked to make way, the greatest first: whether it is leaving already, then the lease's epoch.
+/// The order in which leases are preempted, greatest first: whether the lease is already draining, and then its epoch.
 pub(crate) type YieldKey = (bool, Token);
 
-/// The index of one pool.
+/// The sharing index of one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ShareIndex {
     pub(crate) sharing: Sharing,
     pub(crate) has: BTreeMap<Party, ByClass>,
     pub(crate) used: BTreeMap<Counter, u64>,
-    /// Workers whose jobs could make way for a waiter, by class.
+    /// The workers whose jobs could be preempted for a waiter, by class.
     pub(crate) yielding: BTreeMap<u32, BTreeMap<YieldKey, Arc<str>>>,
-    /// By queue; the second lane has those that make way.
+    /// The two lanes of each queue. The second holds the preemptible jobs.
     lanes: BTreeMap<QueueKey, [Lane; 2]>,
-    /// The queues in which a party has a line.
+    /// The queues in which each party has a line.
     lines: BTreeSet<(Party, QueueKey)>,
-    /// Waiters for several workers, by the limits in which they keep room.
+    /// The multi-worker waiters, by the limits in which they reserve capacity.
     keepers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
-    /// How many waiters want several workers.
+    /// The number of waiters that want several workers.
     pub(crate) several: u64,
-    /// The workers that are on their way to a waiter.
+    /// The workers that are being freed by preemption, each with the waiter that it is meant for.
     pub(crate) asked: BTreeSet<(WaiterId, Arc<str>)>,
-    /// The room that those waiters will take.
+    /// The capacity in each limit that the waiters in `asked` will use.
     promised: BTreeMap<Counter, u64>,
 }
 
-/// The first waiter of a line, before and after a change.
+/// The first waiter of a line before and after a change.
 pub(crate) type FirstWaiters = (Option<WaiterId>, Option<WaiterId>);
 
 impl ShareIndex {
@@ -57,8 +58,8 @@ impl ShareIndex {
         Self { sharing: sharing.clone(), ..Self::default() }
     }
 
-    /// The party of a job, with the text of its name that the index has already: each job has a copy of its own, and to fetch those
-    /// from memory would take most of a search.
+    /// Returns a job's party, reusing the index's allocation of the team name. Each job has its own copy, and cache
+    /// misses on those copies would dominate a search.
     fn party(&self, job_labels: &Labels) -> Party {
         let party = self.sharing.party(job_labels);
         let waiting = || self.lines.range((party.clone(), LEAST.clone())..).next().map(|(known, _)| known);
@@ -66,7 +67,7 @@ impl ShareIndex {
         known.filter(|known| **known == party).cloned().unwrap_or(party)
     }
 
-    /// Counts a lease in (1) or out (-1). Returns whether it counts in a limit.
+    /// Adds (`by` = 1) or removes (`by` = -1) a lease from the counts. Returns `true` if any limit applies to it.
     pub(crate) fn count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
         let (party, counters) = (self.party(job_labels), self.sharing.counters(job_labels));
         for counter in counters.iter() {
@@ -84,7 +85,7 @@ impl ShareIndex {
         !counters.is_empty()
     }
 
-    /// Takes a waiter in or out.
+    /// Adds a waiter to the index, or removes it if `insert` is false.
     pub(crate) fn list(&mut self, pool: &PoolIndex, (waiter, count): (&Waiter, u32), comes: bool) -> FirstWaiters {
         let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
         let key = (waiter.key.clone(), count);
@@ -126,7 +127,8 @@ impl ShareIndex {
         }
     }
 
-    /// Lists a waiter as one that may ask, or as one for which workers are on their way; or takes that back.
+    /// Adds or removes a waiter as a candidate for preemption or, if jobs are already being preempted for it, in the
+    /// promised capacity.
     fn list_asker(&mut self, (waiter, count): (&Waiter, u32), comes: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
@@ -145,7 +147,7 @@ impl ShareIndex {
         }
     }
 
-    /// Notes that a worker is on its way to a waiter, or is not any more.
+    /// Records that a worker is being freed for a waiter, or removes that record if `insert` is false.
     pub(crate) fn list_asked(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, comes: bool) {
         self.list_asker(waiter, false);
         let pair = (waiter.0.id, worker.clone());
@@ -157,12 +159,13 @@ impl ShareIndex {
         self.list_asker(waiter, true);
     }
 
-    /// The workers that are on their way to a waiter.
+    /// Returns the workers that are being freed for a waiter by preemption.
     pub(crate) fn asked_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
         self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
     }
 
-    /// Lists the lease of a worker as one that could make way, under this key; or as none.
+    /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
+    /// lease from the list.
     pub(crate) fn list_yielding(&mut self, (class, epoch): (u32, Token), name: &Arc<str>, leaving: Option<bool>) {
         let leases = self.yielding.entry(class).or_default();
         leases.remove(&(false, epoch));
@@ -173,30 +176,30 @@ impl ShareIndex {
         }
     }
 
-    /// Sets the `since` of a line, if there is one. Returns its first waiter.
+    /// Sets the `since` time of a party's line and returns its first waiter, or `None` if there is no such line.
     pub(crate) fn set_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
         self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_since(&party.team, since)
     }
 
-    /// The queues in which a party has a line, each with the line's `since`.
+    /// Returns the queues in which a party has a line, each with the line's `since` time.
     pub(crate) fn lines_of<'a>(&'a self, party: &'a Party) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
         let since = |key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].since;
         queues_of(&self.lines, party).map(move |key| (key, since(key)))
     }
 
-    /// The first waiter of every line, with its party.
+    /// Returns the party and first waiter of every line.
     pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&Party, WaiterId)> {
         let first = |party: &Party, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
         self.lines.iter().map(move |(party, key)| (party, first(party, key)))
     }
 
-    /// The counters in which somebody waits, some of them several times.
+    /// Returns the counters that apply to any waiter. The result may contain duplicates.
     pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
         self.lanes.values().flatten().flat_map(|lane| lane.waiters.fronts()).flat_map(|(_, counters)| counters.iter())
     }
 
-    /// The limit that holds back who wants `count` workers at this place: it has too little room, or keeps that for an earlier
-    /// waiter that wants several.
+    /// Returns the limit that holds back a request for `count` workers at position `at`, if any. The limit either has
+    /// too little capacity or reserves it for an earlier multi-worker waiter.
     pub(crate) fn held_by<'a>(
         &self,
         pool: &PoolIndex,
@@ -216,14 +219,14 @@ impl ShareIndex {
         room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
     }
 
-    /// Whether a waiter in a lane has a turn: no limit holds it back, and it does not wait in vain for several.
+    /// Returns `true` if a lane has an eligible waiter: no limit holds it back, and the pool has enough workers for it.
     pub(crate) fn is_open(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
         let is_held = |place, counters| self.held_by(pool, counters, key.1, (makes_way, place)).is_some();
         let lane = &self.lanes[key][usize::from(makes_way)];
         pool.first_in_turn(key).is_some() && lane.waiters.fronts().any(|((place, _), of)| !is_held(place, of))
     }
 
-    /// How many of a queue neither make way nor are held back, and the first of them.
+    /// Returns the number of a queue's waiters that are neither preemptible nor held back, and the first of them.
     pub(crate) fn unheld(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
         let all = self.lanes[key][0].waiters.members();
         let open = all.filter(|((place, _), counters)| self.held_by(pool, counters, key.1, (false, *place)).is_none());
@@ -233,7 +236,7 @@ impl ShareIndex {
         (count, first.map(|(_, id)| id))
     }
 
-    /// The first in turn among the waiters of these queues, which all fit one worker.
+    /// Returns the first waiter in turn among these queues, all of which must match the same worker.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
         let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
             let open: Vec<_> = keys.iter().copied().filter(|key| self.is_open(pool, key, makes_way)).collect();
@@ -257,9 +260,11 @@ impl ShareIndex {
         open.iter().filter_map(first).min()
     }
 
-    /// The waiter of a queue that has waited the longest of those for which a job may be asked to make way, if it came by then.
+    /// Returns the longest-waiting waiter of a queue for which a job may be preempted, provided that it was queued no
+    /// later than `by`.
     pub(crate) fn first_asker(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
-        // Behind all that keep room, so that nobody is stopped for a waiter that a limit then holds back.
+        // Assume a position behind all reservations, so that no job is preempted for a waiter that a limit would then
+        // hold back.
         let last = (false, (u64::MAX, WaiterId(u64::MAX)));
         let has_room = |counter: &Counter| {
             let is_keeper = key.1 > 1;
@@ -270,7 +275,7 @@ impl ShareIndex {
         ripe.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
     }
 
-    /// The leases that could make way for a queue's waiters: as many as are wanted, those that are asked first.
+    /// Returns the workers of the first `count` leases to preempt for a queue's waiters.
     pub(crate) fn preemption_victims(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
         let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
         let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();
@@ -288,7 +293,7 @@ fn has_of(leases: Option<&ByClass>, pool: &PoolIndex, scope: &Scope) -> u64 {
     leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
 }
 
-/// Changes a count; one that is 0 has no entry.
+/// Adds `by` to a count, and removes the entry if it reaches zero.
 fn add<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, by: i64) {
     let count = counts.entry(key.clone()).or_default();
     *count = count.strict_add_signed(by);

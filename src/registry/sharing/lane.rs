@@ -1,7 +1,8 @@
-//! The waiters of one queue of a shared pool, in a line for each team, and the search for the first in turn among them.
+//! The waiters of one queue in a shared pool, arranged in one line per team, and the search for the first in turn.
 //!
-//! The order of lines depends on which workers are counted, and that on who else waits. So a lane keeps its lines sorted for the last
-//! few selectors by which it was asked. These orders are a cache: they decide nothing, and replicas may differ in them.
+//! The order of the lines depends on which workers are counted, which in turn depends on who else is waiting. A lane
+//! therefore caches the order for the last few selectors that it was queried with. The cache affects no decision and
+//! may differ between replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,32 +14,33 @@ use crate::selector::{Labels, Selector};
 use crate::time::LogTime;
 use crate::waiter::{Place, Waiter, rank};
 
-/// Orders that a lane keeps: each grant updates all of them.
+/// The number of line orders that a lane caches. Each grant must update all of them.
 const ORDERS_MAX: usize = 4;
 
-/// The workers that count when teams are compared; `None`: no worker does.
+/// The selector for the workers that are counted when teams are compared, or `None` to count none.
 pub(super) type Scope = Option<Arc<Selector>>;
 
-/// The waiters that want the same workers and as many of them, either those that make way or the others.
+/// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Lane {
-    /// Each with the time when it came.
+    /// The waiters of each team, with their positions and arrival times.
     pub(super) waiters: Groups<Team, (Place, LogTime)>,
     pub(super) lines: BTreeMap<Team, Line>,
-    /// The lines by the time since which they have stood.
+    /// The lines, ordered by how long they have gone unserved.
     by_age: BTreeSet<(LogTime, Place, Team)>,
-    /// Waiters for which a job may be asked to make way, by the time when they came.
+    /// The waiters for which a job may be preempted, ordered by arrival time.
     pub(super) askers: Groups<(), (LogTime, WaiterId)>,
     orders: Orders,
 }
 
-/// A team's waiters in a lane.
+/// The waiters of one team in a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) first: Place,
-    /// When that waiter came.
+    /// The arrival time of the line's first waiter.
     queued_at: LogTime,
-    /// Among equals the line stands as if it had come then. `None` until it is served or stands back.
+    /// The time that counts as the line's arrival when it is compared with equal lines. `None` until the line is served
+    /// or delayed.
     pub(super) since: Option<LogTime>,
 }
 
@@ -49,17 +51,17 @@ struct Orders(Vec<Order>);
 struct Order {
     scope: Scope,
     has: BTreeMap<Team, u64>,
-    /// What the team has, the line's standing and its first waiter.
+    /// The lines, ordered by the team's worker count, the line's effective rank and its first waiter.
     turns: BTreeSet<(u64, u64, Place, Team)>,
 }
 
-/// How a lane is searched.
+/// The parameters of a search for the first waiter in turn.
 pub(super) struct Search<'a> {
     pub(super) makes_way: bool,
     pub(super) scope: &'a Scope,
-    /// Lines that have stood since before are late.
+    /// Lines that have gone unserved since before this time are overdue.
     pub(super) late_before: LogTime,
-    /// Whether the waiter at a place is held back.
+    /// Returns `true` if a limit holds back the waiter at a position.
     pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
 }
 
@@ -99,7 +101,7 @@ impl Order {
 }
 
 impl Lane {
-    /// Takes a waiter in or out. Returns its team's line before and after.
+    /// Adds a waiter, or removes it if `insert` is false. Returns its team's line before and after the change.
     pub(super) fn list(
         &mut self,
         (team, counters): (&Team, &Counters),
@@ -120,7 +122,7 @@ impl Lane {
         (before, after)
     }
 
-    /// Sets the `since` of a line. Returns its first waiter.
+    /// Sets the `since` time of a team's line and returns its first waiter, or `None` if there is no such line.
     pub(super) fn set_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
         let line = *self.lines.get(team)?;
         let has = |_: &Team, _: &Scope| unreachable!("the line is in every order");
@@ -148,7 +150,7 @@ impl Lane {
         }
     }
 
-    /// A team that waits here has got or lost a worker with these labels.
+    /// Updates the cached orders after a waiting team has gained or lost a worker with these labels.
     pub(super) fn count(&mut self, team: &Team, worker: &Labels, by: i64) {
         let line = *self.lines.get(team).expect("the caller has found the line");
         for order in &mut self.orders.0 {
@@ -159,7 +161,7 @@ impl Lane {
         }
     }
 
-    /// Makes sure that the lines are sorted for a scope.
+    /// Ensures that the order of the lines for `scope` is cached.
     pub(super) fn sort(&mut self, scope: &Scope, has: &dyn Fn(&Team, &Scope) -> u64) {
         let orders = &mut self.orders.0;
         let order = match orders.iter().position(|order| order.scope == *scope) {
@@ -175,7 +177,7 @@ impl Lane {
         orders.insert(0, order);
     }
 
-    /// The first in turn, once the lines are sorted for the search's scope.
+    /// Returns the first waiter in turn. `sort` must have been called for the search's scope.
     pub(super) fn first(&self, search: &Search<'_>) -> Option<Turn> {
         let Search { makes_way, late_before, .. } = *search;
         let open = |team: &Team| {
@@ -200,8 +202,8 @@ impl Lane {
     }
 }
 
-/// The least turn of lines that are sorted by the turn of their first waiters. Where that one is held back, the line's turn is
-/// later, or it has none.
+/// Returns the lowest turn among lines that are sorted by the turn of their first waiter. If that waiter is held back,
+/// `actual` gives the line's later turn, or `None`.
 fn least<'a>(
     sorted: impl Iterator<Item = (Turn, &'a Team)>,
     actual: impl Fn(Turn, &Team) -> Option<Turn>,

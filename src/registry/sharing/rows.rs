@@ -1,9 +1,9 @@
-//! Keeps the index of a shared pool in step with the rows: of leases, of waiters, and its own two tables.
+//! Keeps a shared pool's index in sync with its leases and waiters, and maintains two tables:
 //!
-//! * `Since`: the `since` of a line, under the id of its first waiter. It moves with the first place.
-//! * `Asked`: the waiter to which a worker is on its way, from when its job is asked until it is clean or the waiter is gone.
-//!
-//! Never here: decisions.
+//! * `Since` holds each line's `since` time under the ID of its first waiter, and moves it when the first waiter
+//!   changes.
+//! * `Asked` holds the waiter for which a worker is being freed, from the preemption until the worker is clean or the
+//!   waiter is gone.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::time::LogTime;
 use crate::waiter::{QueueKey, Waiter};
 use crate::worker::{StateKind, Worker};
 
-/// A lease as the index counts it.
+/// The fields of a lease that the sharing index depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Counted {
     class: u32,
@@ -33,29 +33,30 @@ impl Counted {
 }
 
 impl Worker {
-    /// Whether its job has been asked to make way.
+    /// Returns `true` if the worker's job is being preempted.
     pub fn is_making_way(&self) -> bool {
         self.drain.as_ref().is_some_and(|drain| &*drain.audit.actor == MAKE_WAY_ACTOR)
     }
 
-    /// Whether it is offered again after its lease, as far as anybody knows.
+    /// Returns `true` if the worker is expected to become available again after its lease.
     fn comes_back(&self) -> bool {
         self.cordon.is_none() && self.pending_move.is_none() && self.session.is_some()
     }
 
-    /// Whether a waiter that has asked for it still counts on it.
+    /// Returns `true` if a waiter for which this worker was preempted can still expect to get it.
     pub(crate) fn is_on_its_way(&self) -> bool {
         self.comes_back() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
     }
 }
 
 impl State {
-    /// Follows a change of a worker's row, before the other indexes do: its class may go with it.
+    /// Updates the sharing index after a worker has changed. This must run before the other indexes are updated, since
+    /// they may remove the worker's class.
     pub(crate) fn share_worker(&mut self, id: &WorkerId, before: Option<Counted>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
         let (after, classes) = (Counted::of(worker), &self.index.pools[&id.pool].classes);
-        // What is kept for an acquire of several depends on every worker.
+        // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {
             if let Some(Counted { class, epoch, job_labels }) = &before {
@@ -75,7 +76,7 @@ impl State {
         }
     }
 
-    /// Sets the waiter to which a worker is on its way.
+    /// Sets or clears the waiter for which a worker is being freed.
     pub(crate) fn set_asked(&mut self, id: &WorkerId, to: Option<WaiterId>) {
         let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
         if self.asked.get(id).copied() != to {
@@ -91,11 +92,11 @@ impl State {
         list_yielding(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
     }
 
-    /// Takes a waiter in, once the other indexes have it; or out, before its row goes.
+    /// Adds a waiter to the sharing index after the other indexes have it, or removes it before its row is deleted.
     pub(crate) fn share_waiter(&mut self, pool: &PoolId, id: WaiterId, comes: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
         for name in share.asked_for(id).cloned().collect::<Vec<_>>() {
-            // Its job goes all the same, since it was told; the next waiter may count on it.
+            // The preempted job still ends, since it has been told to. Its worker can be promised to the next waiter.
             self.set_asked(&WorkerId { pool: pool.clone(), name }, None);
         }
         let count = self.requested_count(id);
@@ -112,14 +113,14 @@ impl State {
         }
     }
 
-    /// Sets the `since` of a line, if there is one.
+    /// Sets the `since` time of a party's line, if the line exists.
     pub(crate) fn set_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
         if let Some(first) = self.index.shares.get_mut(pool).and_then(|share| share.set_since(party, key, since)) {
             self.since.put(first, since);
         }
     }
 
-    /// Counts a pool's leases and waiters anew, under the settings that it has now.
+    /// Rebuilds a pool's sharing index under its current settings.
     pub(crate) fn reshare(&mut self, pool: &PoolId) {
         if let Some(old) = self.index.shares.remove(pool) {
             for (_, first) in old.first_waiters() {
@@ -136,7 +137,7 @@ impl State {
         }
     }
 
-    /// The index of a pool's rows.
+    /// Builds the sharing index of a pool from its rows.
     pub(crate) fn build_share(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
         let mut share = ShareIndex::new(sharing);
         let first = WorkerId { pool: pool.clone(), name: Arc::default() };
@@ -165,7 +166,7 @@ impl State {
     }
 }
 
-/// Lists a worker among those that could make way for a waiter, or takes it off.
+/// Adds a worker to the list of preemptible leases or removes it, depending on its current state.
 fn list_yielding(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();

@@ -1,8 +1,7 @@
-//! What each team has had of a pool: for `pool stats`, and for the time that a waiting job is told to expect.
+//! Records each team's usage of a pool, for `pool stats` and for estimating wait times. Usage never affects who gets a
+//! worker.
 //!
-//! A pool without `share_by` counts by the label `team` all the same: how long a job takes depends on whose it is.
-//!
-//! Never here: anything that decides who gets a worker.
+//! A pool without `share_by` still records usage by the `team` label, because job durations vary by team.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,60 +11,60 @@ use crate::limits;
 use crate::state::State;
 use crate::time::{LogTime, Millis};
 
-/// The name under which teams are added up that had to make room. No label has this value.
+/// The name under which the usage of evicted teams is accumulated. It is not a valid label value.
 pub const OTHER_TEAMS: &str = "*";
 
-/// The usual length of a lease follows the last so many.
+/// The number of recent leases that the moving average of lease durations covers.
 const LEASES_REMEMBERED: u64 = 50;
 
-/// A team's row.
+/// The accumulated usage of one team in a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// Leases that have ended.
+    /// The number of ended leases.
     pub leases: u64,
-    /// Their lengths, added up.
+    /// The total duration of the ended leases.
     pub worker_time: Millis,
-    /// How many of them ended to make way.
+    /// The number of leases that ended by preemption.
     pub made_way: u64,
-    /// How many are in `usual`, up to `LEASES_REMEMBERED`.
+    /// The number of leases in the average `usual`, up to `LEASES_REMEMBERED`.
     measured: u64,
-    /// The moving average of its leases, without those of jobs that make way.
+    /// The moving average of the lease durations, excluding preemptible jobs.
     usual: Millis,
-    /// When the last one ended.
+    /// The time at which the team's last lease ended.
     last: LogTime,
 }
 
-/// A lease that has ended.
+/// The usage data of a lease that has ended.
 pub(crate) struct Ended {
     pub(crate) took: Millis,
     pub(crate) made_way: bool,
-    /// It says how long the next ones will take.
+    /// Whether the lease is representative enough to count toward the average duration.
     pub(crate) is_usual: bool,
 }
 
 impl Usage {
-    /// Adds the sums of another team.
+    /// Adds another team's totals to this one's.
     pub(crate) const fn add(&mut self, other: &Self) {
         self.leases += other.leases;
         self.worker_time = self.worker_time.plus(other.worker_time);
         self.made_way += other.made_way;
     }
 
-    /// How long its leases have taken lately, and of how many that is known.
+    /// Returns the recent average lease duration and the number of leases that it covers, or `None` if there are none.
     pub fn usual(&self) -> Option<(Millis, u64)> {
         (self.measured > 0).then_some((self.usual, self.measured))
     }
 }
 
 impl State {
-    /// What the teams of a pool have had, by name.
+    /// Returns the usage of each team in a pool, ordered by team name.
     pub fn usage<'a>(&'a self, pool: &'a PoolId) -> impl Iterator<Item = (&'a Team, &'a Usage)> {
         let rows = self.usage.range((pool.clone(), Team::default())..);
         rows.take_while(move |((of, _), _)| of == pool).map(|((_, team), usage)| (team, usage))
     }
 
     pub(crate) fn count_usage(&mut self, pool: &PoolId, team: Team, ended: &Ended) {
-        // A row's key has no zero byte.
+        // A row key must not contain a zero byte.
         let key = (pool.clone(), if team.contains('\0') { OTHER_TEAMS.into() } else { team });
         if self.usage.turn_to(&key).is_none() {
             self.make_room_for_team(pool);
@@ -83,7 +82,7 @@ impl State {
         }
     }
 
-    /// Where a pool has as many rows as it may, adds the tenth that has been unused for longest to [`OTHER_TEAMS`].
+    /// If a pool has reached its limit on teams, merges the least recently active tenth into [`OTHER_TEAMS`].
     fn make_room_for_team(&mut self, pool: &PoolId) {
         if self.usage(pool).count() < limits::TEAMS_PER_POOL_MAX {
             return;
