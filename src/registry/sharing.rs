@@ -153,7 +153,7 @@ impl Sharing {
 
     pub(crate) fn counters(&self, job_labels: &Labels) -> Counters {
         let applying = (0..).zip(&self.limits).filter(|(_, limit)| limit.jobs.matches(job_labels));
-        let counters: Vec<_> = applying.map(|(at, limit)| (at, value(limit.each.as_ref(), job_labels))).collect();
+        let counters: Vec<_> = applying.map(|(at, limit)| (at, label_value(limit.each.as_ref(), job_labels))).collect();
         // The empty list needs no allocation.
         if counters.is_empty() { Counters::default() } else { counters.into() }
     }
@@ -167,7 +167,7 @@ impl Sharing {
         AppliedLimit { limit: self.limits[usize::from(*at)].clone(), value: value.clone() }
     }
 
-    pub(crate) fn judge(&self, found: &mut Violations) {
+    pub(crate) fn validate(&self, found: &mut Violations) {
         if let Some(label) = &self.share_by {
             found.name("share_by", label, limits::LABEL_KEY_BYTES_MAX);
         }
@@ -191,7 +191,7 @@ impl Sharing {
     }
 }
 
-fn value(label: Option<&Arc<str>>, job_labels: &Labels) -> Arc<str> {
+fn label_value(label: Option<&Arc<str>>, job_labels: &Labels) -> Arc<str> {
     label.and_then(|label| job_labels.get(label)).cloned().unwrap_or_default()
 }
 
