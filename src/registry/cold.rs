@@ -392,7 +392,7 @@ impl Cold {
     }
 
     /// Returns the amount by which [`Cold::settle`] would change the digest.
-    pub(crate) fn movement(&self, workers: &Workers) -> u128 {
+    pub(crate) fn pending_digest_delta(&self, workers: &Workers) -> u128 {
         let mut buffer = Vec::new();
         let rows = self.begun.iter().filter_map(|(worker, id)| open_row(worker, *id, workers));
         rows.map(|row| hash_open(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
@@ -428,7 +428,7 @@ impl Cold {
             runs.chain([metadata.hash, metadata.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
         };
         let returns = self.ended.values().chain(self.open.values()).map(hashes);
-        let to_come = self.movement(workers).wrapping_sub(self.digest_delta);
+        let to_come = self.pending_digest_delta(workers).wrapping_sub(self.digest_delta);
         events.chain(returns).fold(to_come, u128::wrapping_add)
     }
 }

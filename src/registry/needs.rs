@@ -174,7 +174,7 @@ impl State {
                 // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
                 // limit.
                 let share = self.index.shares.get(pool);
-                let open = share.map(|share| share.unheld(index, &(key.clone(), *several)));
+                let open = share.map(|share| share.eligible_waiters(index, &(key.clone(), *several)));
                 let (count, waiter) = match open {
                     Some((count, first)) => (count, first.and_then(|id| self.waiters.get(&id)).unwrap_or(waiter)),
                     None => (count, waiter),

@@ -228,9 +228,9 @@ impl Outcomes {
         self.rows.changes_count()
     }
 
-    /// Returns the pending change in the digest. See [`Slots::movement`].
-    pub(crate) fn movement(&self) -> u128 {
-        self.rows.movement()
+    /// Returns the pending change in the digest. See [`Slots::pending_digest_delta`].
+    pub(crate) fn pending_digest_delta(&self) -> u128 {
+        self.rows.pending_digest_delta()
     }
 
     /// Returns the sum of all row hashes. See [`Slots::sum`].

@@ -203,64 +203,64 @@ impl PoolSpec {
 
     /// Validates the spec and returns all violations in field order. The result is empty if the spec is valid.
     pub fn violations(&self) -> Vec<Violation> {
-        let mut found = Violations::default();
-        found.at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
+        let mut violations = Violations::default();
+        violations.at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
         if self.placement.cache_bytes.is_some_and(|bytes| bytes < bounds::CACHE_BYTES_MIN) {
-            found.add("cache_bytes", "must be at least 1 MiB");
+            violations.add("cache_bytes", "must be at least 1 MiB");
         }
-        self.placement.sharing.validate(&mut found);
-        found.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
-        found.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
-        self.cleaning_violations(&mut found);
-        self.plan_violations(&mut found);
-        let least = Millis(1);
-        found.within("ready_max_age", self.ready_max_age, least, bounds::AGE_MAX);
+        self.placement.sharing.validate(&mut violations);
+        violations.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
+        violations.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
+        self.cleaning_violations(&mut violations);
+        self.plan_violations(&mut violations);
+        let min = Millis(1);
+        violations.within("ready_max_age", self.ready_max_age, min, bounds::AGE_MAX);
         if let Some(idle_check) = self.idle_check {
-            found.within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
+            violations.within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
         }
-        self.maintenance.validate(&mut found);
+        self.maintenance.validate(&mut violations);
         if self.reuse.max_uses == Some(0) {
-            found.add("reuse.max_uses", "must be at least 1");
+            violations.add("reuse.max_uses", "must be at least 1");
         }
         if let Some(max_age) = self.reuse.max_age {
-            found.within("reuse.max_age", max_age, Millis::secs(1), Millis::hours(24 * 3650));
+            violations.within("reuse.max_age", max_age, Millis::secs(1), Millis::hours(24 * 3650));
         }
-        found.within("retention.lost", self.retention.lost, least, bounds::AGE_MAX);
-        found.within("retention.retired", self.retention.retired, least, bounds::AGE_MAX);
-        found.within("retention.hold_max_age", self.retention.hold_max_age, least, bounds::AGE_MAX);
-        self.faults.validate(&mut found);
-        self.breaker.validate(&mut found);
-        found.0
+        violations.within("retention.lost", self.retention.lost, min, bounds::AGE_MAX);
+        violations.within("retention.retired", self.retention.retired, min, bounds::AGE_MAX);
+        violations.within("retention.hold_max_age", self.retention.hold_max_age, min, bounds::AGE_MAX);
+        self.faults.validate(&mut violations);
+        self.breaker.validate(&mut violations);
+        violations.0
     }
 
-    fn cleaning_violations(&self, found: &mut Violations) {
+    fn cleaning_violations(&self, violations: &mut Violations) {
         let rules = &self.cleaning;
-        let (least, most) = (bounds::CLEANING_DEADLINE_MIN, bounds::CLEANING_DEADLINE_MAX);
-        found.within("cleaning.stop_grace", rules.stop_grace, Millis(0), bounds::STOP_GRACE_MAX);
-        found.within("cleaning.start_within", rules.start_within, least, most);
-        found.within("cleaning.queue_max", rules.queue_max, least, most);
-        found.within("cleaning.timeout", rules.timeout, least, most);
+        let (min, max) = (bounds::CLEANING_DEADLINE_MIN, bounds::CLEANING_DEADLINE_MAX);
+        violations.within("cleaning.stop_grace", rules.stop_grace, Millis(0), bounds::STOP_GRACE_MAX);
+        violations.within("cleaning.start_within", rules.start_within, min, max);
+        violations.within("cleaning.queue_max", rules.queue_max, min, max);
+        violations.within("cleaning.timeout", rules.timeout, min, max);
         if rules.attempts == 0 {
-            found.add("cleaning.attempts", "must be at least 1");
+            violations.add("cleaning.attempts", "must be at least 1");
         }
-        found.at_most("cleaning.attempts", rules.attempts, bounds::CLEANING_ATTEMPTS_MAX);
-        found.within("cleaning.backoff", rules.backoff, Millis(0), most);
-        found.within("cleaning.backoff_max", rules.backoff_max, rules.backoff, most);
+        violations.at_most("cleaning.attempts", rules.attempts, bounds::CLEANING_ATTEMPTS_MAX);
+        violations.within("cleaning.backoff", rules.backoff, Millis(0), max);
+        violations.within("cleaning.backoff_max", rules.backoff_max, rules.backoff, max);
     }
 
-    fn plan_violations(&self, found: &mut Violations) {
+    fn plan_violations(&self, violations: &mut Violations) {
         let plan = &self.plan;
         if plan.steps.is_empty() {
-            found.add("plan.steps", "must not be empty");
+            violations.add("plan.steps", "must not be empty");
         }
-        found.at_most("plan.steps", plan.steps.len(), limits::PLAN_STEPS_MAX);
-        found.at_most("plan.probes", plan.probes.len(), limits::PLAN_STEPS_MAX);
+        violations.at_most("plan.steps", plan.steps.len(), limits::PLAN_STEPS_MAX);
+        violations.at_most("plan.probes", plan.probes.len(), limits::PLAN_STEPS_MAX);
         if !plan.steps.iter().any(|step| step.kind == StepKind::Stop && step.from_attempt <= 1) {
-            found.add("plan.steps", "must have a stop step in every run");
+            violations.add("plan.steps", "must have a stop step in every run");
         }
         if plan.steps.iter().any(|step| step.from_attempt > bounds::CLEANING_ATTEMPTS_MAX) {
-            let most = bounds::CLEANING_ATTEMPTS_MAX;
-            found.add("plan.steps", format!("must have a from_attempt of at most {most}"));
+            let max = bounds::CLEANING_ATTEMPTS_MAX;
+            violations.add("plan.steps", format!("must have a from_attempt of at most {max}"));
         }
         let steps = plan.steps.iter().map(|step| &step.name);
         for (path, names) in [("plan.steps", steps.collect::<Vec<_>>()), ("plan.probes", self.probe_names())] {
@@ -268,36 +268,36 @@ impl PoolSpec {
             sorted.sort();
             sorted.dedup();
             if sorted.len() < names.len() {
-                found.add(path, "must have distinct names");
+                violations.add(path, "must have distinct names");
             }
             if sorted.iter().any(|name| name.is_empty() || name.len() > 63) {
-                found.add(path, "must have names of 1 to 63 bytes");
+                violations.add(path, "must have names of 1 to 63 bytes");
             }
         }
         if plan.budget() >= self.cleaning.timeout {
-            let (sum, most) = (plan.budget(), self.cleaning.timeout);
-            let why = format!("must take less than cleaning.timeout, {most}, but timeouts and retries add up to {sum}");
-            found.add("plan.steps", why);
+            let (sum, max) = (plan.budget(), self.cleaning.timeout);
+            let why = format!("must take less than cleaning.timeout, {max}, but timeouts and retries add up to {sum}");
+            violations.add("plan.steps", why);
         }
-        self.check_violations(found);
+        self.check_violations(violations);
     }
 
-    fn check_violations(&self, found: &mut Violations) {
+    fn check_violations(&self, violations: &mut Violations) {
         let (plan, check) = (&self.plan, self.plan.check_timeout);
         let fits = Millis(plan.budget().0.saturating_add(check.0)) < self.cleaning.timeout;
         // Steps that exceed the timeout on their own have already been reported.
         if check == Millis(0) || (!fits && plan.budget() < self.cleaning.timeout) {
-            found.add("plan.check_timeout", "must be above zero, and with the steps' timeouts below cleaning.timeout");
+            violations.add("plan.check_timeout", "must be above zero, and with the steps' timeouts below cleaning.timeout");
         }
         let delays = plan.probes.iter().map(|probe| probe.initial_delay.0).fold(0, u64::saturating_add);
         if delays >= check.0.max(1) {
-            found.add(
+            violations.add(
                 "plan.probes",
                 format!("must start within {check}, but initial delays add up to {}", Millis(delays)),
             );
         }
         let margin = self.thresholds.recovery_margin_permille;
-        found.at_most(
+        violations.at_most(
             "thresholds.recovery_margin_permille",
             margin,
             crate::failure_policy::bounds::RECOVERY_MARGIN_MAX,
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn all_violations_are_named_at_once() {
+    fn all_violations_are_reported_together() {
         let mut spec = PoolSpec::default();
         spec.lease.ttl = Millis(1);
         spec.cleaning.attempts = 0;

@@ -19,7 +19,7 @@ use crate::waiter::{WaitKey, Waiter};
 use crate::worker::{StateKind, Worker};
 
 /// The number of other teams that are listed as being ahead of a waiter.
-const RIVALS_NAMED: usize = 3;
+const RIVALS_LISTED_MAX: usize = 3;
 /// The minimum number of measured leases needed to estimate a wait.
 const LEASES_MEASURED_MIN: u64 = 3;
 
@@ -101,10 +101,10 @@ pub struct Outlook {
     /// The recent average lease duration of each team.
     usual: BTreeMap<Team, Millis>,
     /// The recent average lease duration over all teams, used for teams without data.
-    usual_of_all: Option<Millis>,
+    pool_average_lease: Option<Millis>,
     now: LogTime,
     /// The maximum time from preempting a job until it is gone.
-    notice: Millis,
+    preemption_notice: Millis,
 }
 
 /// The eligible waiters of each party and wait key. Each entry has a waiter's queue position and the cumulative demand
@@ -155,9 +155,9 @@ impl State {
             has: share.map(|share| share.has.clone()).unwrap_or_default(),
             used: used.collect(),
             usual: measured.iter().map(|(team, (usual, _))| (Team::clone(team), *usual)).collect(),
-            usual_of_all: (leases >= LEASES_MEASURED_MIN).then(|| Millis(time / leases)),
+            pool_average_lease: (leases >= LEASES_MEASURED_MIN).then(|| Millis(time / leases)),
             now: self.log_time(),
-            notice: row.spec.lease.ttl,
+            preemption_notice: row.spec.lease.ttl,
         }
     }
 
@@ -238,7 +238,7 @@ impl Outlook {
     }
 
     /// Returns the number of the matching workers that a party holds.
-    pub(crate) fn has_of(&self, party: &Party, fitting: &Fitting) -> u64 {
+    pub(crate) fn workers_held(&self, party: &Party, fitting: &Fitting) -> u64 {
         let leases = self.has.get(party).into_iter().flatten();
         leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
     }
@@ -246,12 +246,12 @@ impl Outlook {
     /// Returns the number of the matching workers that run preemptible jobs.
     pub(crate) fn yielding(&self, fitting: &Fitting) -> u64 {
         let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
-        parties.map(|(party, _)| self.has_of(party, fitting)).sum()
+        parties.map(|(party, _)| self.workers_held(party, fitting)).sum()
     }
 
     /// Returns a team's average lease duration in milliseconds, or 0 if it is unknown.
     fn usual(&self, team: &Team) -> u64 {
-        self.usual_of_all.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
+        self.pool_average_lease.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
     }
 
     fn demand(&self, waiter: &Waiter, count: u32) -> Demand {
@@ -270,7 +270,7 @@ impl Outlook {
         }
         let competitor = |(party, lines): (&'a Party, _)| Competitor {
             party,
-            has: self.has_of(party, own.1),
+            has: self.workers_held(party, own.1),
             usual: self.usual(&party.team),
             lines,
         };
@@ -287,7 +287,7 @@ impl Outlook {
         let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
         let earlier =
             competitors.iter().find(|it| it.party == party).map(|own| own.before(position)).unwrap_or_default();
-        let own = Rival { team: party.team.clone(), has: self.has_of(party, fitting), jobs: earlier.jobs };
+        let own = Rival { team: party.team.clone(), has: self.workers_held(party, fitting), jobs: earlier.jobs };
         let others = || competitors.iter().filter(|other| other.party != party);
         let mut first: Vec<_> =
             others().filter_map(|other| other.goes_first(party, own.has + earlier.workers, position)).collect();
@@ -296,13 +296,13 @@ impl Outlook {
         let is_served = !party.makes_way && !fitting.is_stuck(*count);
         let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
         let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.yielding(fitting);
-        let by_way = (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.notice);
+        let wait_with_preemption = (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
         let rivals = others().filter(|other| !other.party.makes_way);
         let in_turn =
             (is_served && wanted.work > 0).then(|| expected((own.has, wanted), rivals, count_in_service(&fitting.workers)));
-        let expected = in_turn.into_iter().chain(gets_way.then_some(by_way)).min();
+        let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
-        let others = first.into_iter().take(RIVALS_NAMED).map(|(rival, _)| rival).collect();
+        let others = first.into_iter().take(RIVALS_LISTED_MAX).map(|(rival, _)| rival).collect();
         let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });
         let place = position as u64 + 1;
         Standing { place, ahead, team, makes_way: party.makes_way, held_back_by: None, gets_way, expected }
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn only_those_who_want_the_same_workers_are_ahead() {
+    fn only_competing_waiters_count_as_ahead() {
         let fits = |classes: &[u32], busy| {
             let mut workers = [0; 7];
             workers[StateKind::Busy as usize] = busy;
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_this_very_worker_is_behind_those_who_could_take_it() {
+    fn waiter_for_named_worker_is_behind_all_that_match_it() {
         let named = |name: &str| (Some(Arc::from(name)), Arc::new(Selector::default()));
         let fits = || Fitting { classes: [1].into(), ..Fitting::default() };
         let keys = [named("w1"), named("w2"), key(""), named("w1")];
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_is_stuck_where_fewer_fitting_workers_are_in_use_than_it_wants() {
+    fn waiter_is_stuck_if_too_few_workers_are_in_service() {
         let of = |kind: StateKind| {
             let mut fitting = Fitting::default();
             fitting.workers[kind as usize] = 2;
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn the_priority_can_be_told_from_the_rank() {
+    fn priority_is_recoverable_from_rank() {
         for priority in [0, 1, 5, 1_000] {
             assert_eq!(waiter(70_000, "", priority).priority(), priority);
         }

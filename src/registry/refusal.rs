@@ -32,7 +32,7 @@ pub enum Refusal {
         mark: Revision,
     },
     /// One or more fields of the command are invalid.
-    #[error("invalid: {}", show(.violations))]
+    #[error("invalid: {}", format_violations(.violations))]
     Invalid {
         /// All invalid fields, with the reason for each.
         violations: Vec<Violation>,
@@ -156,7 +156,7 @@ pub enum Refusal {
         limit: u64,
     },
     /// No matching worker is free, and the caller did not ask to wait.
-    #[error("no worker{} is available in pool {pool}", wanted(.selector))]
+    #[error("no worker{} is available in pool {pool}", format_selector(.selector))]
     NoAvailableWorker {
         /// The requested pool.
         pool: PoolId,
@@ -200,7 +200,7 @@ pub enum Refusal {
         limit: u64,
     },
     /// The lease has ended.
-    #[error("lease {epoch} on {worker} has ended{}", ended(.end))]
+    #[error("lease {epoch} on {worker} has ended{}", format_lease_end(.end))]
     LeaseEnded {
         /// The worker that was leased.
         worker: WorkerId,
@@ -213,7 +213,7 @@ pub enum Refusal {
     #[error(
         "lease {presented} on {worker} is {}: newest token {current}, {state}{}",
         staleness(.presented, .current),
-        holder(.job)
+        format_holder(.job)
     )]
     StaleLease {
         /// The worker that the command was for.
@@ -420,20 +420,20 @@ pub struct LeaseEnd {
 }
 
 /// Formats all violations on one line.
-fn show(violations: &[Violation]) -> String {
+fn format_violations(violations: &[Violation]) -> String {
     let lines: Vec<_> = violations.iter().map(|violation| format!("{} {}", violation.field, violation.why)).collect();
     lines.join("; ")
 }
 
 /// Formats the selector for an error message, or returns an empty string if there is none.
-fn wanted(selector: &str) -> String {
+fn format_selector(selector: &str) -> String {
     if selector.is_empty() { String::new() } else { format!(" with {selector}") }
 }
 
 /// Formats the end of a lease for an error message, or returns an empty string if it is unknown.
-fn ended(end: &Option<LeaseEnd>) -> String {
-    let words = |end: &LeaseEnd| format!(": job {}, cause {}, return {}", end.job, end.cause, end.return_id);
-    end.as_ref().map_or(String::new(), words)
+fn format_lease_end(end: &Option<LeaseEnd>) -> String {
+    let format_end = |end: &LeaseEnd| format!(": job {}, cause {}, return {}", end.job, end.cause, end.return_id);
+    end.as_ref().map_or(String::new(), format_end)
 }
 
 /// Describes why a lease was rejected. Tokens only grow, so an epoch above the worker's current token was not issued by
@@ -443,6 +443,6 @@ fn staleness(presented: &Token, current: &Token) -> &'static str {
 }
 
 /// Formats the current holder for an error message, or returns an empty string if there is none.
-fn holder(job: &Option<JobId>) -> String {
+fn format_holder(job: &Option<JobId>) -> String {
     job.as_ref().map_or(String::new(), |job| format!(", held by job {job}"))
 }

@@ -377,11 +377,11 @@ pub fn class_key(pool: &PoolId, class: u32) -> Vec<u8> {
 
 /// The bytes to preallocate for a row's value. Most rows are shorter, and growing from empty takes several allocations
 /// and two to four times as long.
-const ROW_BYTES: usize = 256;
+const INITIAL_ROW_CAPACITY: usize = 256;
 
 /// Encodes a row's value, prefixed with the format version.
 pub(crate) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(ROW_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_ROW_CAPACITY);
     bytes.push(FORMAT);
     append(row, &mut bytes);
     bytes
@@ -444,7 +444,7 @@ mod tests {
     use crate::time::Millis;
 
     #[test]
-    fn events_have_the_bytes_of_their_list() {
+    fn append_events_matches_serde_encoding() {
         let labels = |key: &str| Some(Arc::new(Labels::from([(key.into(), "yes".into())])));
         let (arm, gpu) = (labels("arm"), labels("gpu"));
         let event = |labels: &Option<Arc<Labels>>| {
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_has_the_bytes_of_its_row_as_a_whole() {
+    fn append_run_matches_serde_encoding() {
         let receipt = Receipt {
             generation: 300,
             steps: Vec::new(),
@@ -491,7 +491,7 @@ mod tests {
             bytes
         };
         assert_eq!(encode_run(None), encode(&row));
-        let beside = encode_run(Some((&encode(&receipt)[1..], digest)));
-        assert_eq!(beside, encode(&RunRow { report: Some(Report { receipt, digest }), ..row }));
+        let with_report = encode_run(Some((&encode(&receipt)[1..], digest)));
+        assert_eq!(with_report, encode(&RunRow { report: Some(Report { receipt, digest }), ..row }));
     }
 }

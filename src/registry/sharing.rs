@@ -32,7 +32,7 @@ use crate::selector::{Condition, Labels, Requirement, Selector};
 use crate::violation::Violations;
 use crate::waiter::Place;
 use crate::warm::TEAM_LABEL;
-pub(crate) use rows::Counted;
+pub(crate) use rows::CountedLease;
 
 /// The actor name recorded in the drain that preempts a job.
 pub const MAKE_WAY_ACTOR: &str = "make_way";
@@ -130,7 +130,7 @@ impl Sharing {
 
     /// Returns the team of a job with these labels.
     pub fn team(&self, job_labels: &Labels) -> Team {
-        value(self.share_by.as_ref(), job_labels)
+        label_value(self.share_by.as_ref(), job_labels)
     }
 
     /// Returns the team name under which a job's usage is recorded.
@@ -167,25 +167,25 @@ impl Sharing {
         AppliedLimit { limit: self.limits[usize::from(*at)].clone(), value: value.clone() }
     }
 
-    pub(crate) fn validate(&self, found: &mut Violations) {
+    pub(crate) fn validate(&self, violations: &mut Violations) {
         if let Some(label) = &self.share_by {
-            found.name("share_by", label, limits::LABEL_KEY_BYTES_MAX);
+            violations.name("share_by", label, limits::LABEL_KEY_BYTES_MAX);
         }
         if let Some(selector) = &self.make_way {
-            found.at_most("make_way", selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
+            violations.at_most("make_way", selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
             if selector.requirements.is_empty() {
-                found.add("make_way", "must not match all jobs");
+                violations.add("make_way", "must not match all jobs");
             }
         }
-        found.at_most("limits", self.limits.len(), limits::LIMITS_PER_POOL_MAX);
+        violations.at_most("limits", self.limits.len(), limits::LIMITS_PER_POOL_MAX);
         for (at, limit) in self.limits.iter().enumerate().take(limits::LIMITS_PER_POOL_MAX) {
             let terms = limit.jobs.requirements.len();
-            found.at_most(&format!("limits[{at}].jobs"), terms, limits::SELECTOR_REQUIREMENTS_MAX);
+            violations.at_most(&format!("limits[{at}].jobs"), terms, limits::SELECTOR_REQUIREMENTS_MAX);
             if let Some(label) = &limit.each {
-                found.name(&format!("limits[{at}].each"), label, limits::LABEL_KEY_BYTES_MAX);
+                violations.name(&format!("limits[{at}].each"), label, limits::LABEL_KEY_BYTES_MAX);
             }
             if limit.workers == 0 {
-                found.add(&format!("limits[{at}].workers"), "must be at least 1");
+                violations.add(&format!("limits[{at}].workers"), "must be at least 1");
             }
         }
     }

@@ -47,7 +47,7 @@ pub(crate) struct Slots<K, V> {
     /// The keys of stored rows that were removed. New rows with the same keys may have been added since.
     removed: Vec<K>,
     /// The change in the digest from rows removed since it was last settled.
-    moved: u128,
+    digest_delta: u128,
 }
 
 impl<K: RowKey, V: Serialize> Slots<K, V> {
@@ -59,7 +59,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
             changed: Vec::new(),
             unwritten: Vec::new(),
             removed: Vec::new(),
-            moved: 0,
+            digest_delta: 0,
         }
     }
 
@@ -93,7 +93,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Adds a row and returns its slot.
     pub(crate) fn add(&mut self, key: K, value: V) -> u32 {
-        let at = self.place(Slot { key, value, hash: [0; 16], changed: true, unwritten: true, stored: false });
+        let at = self.allocate(Slot { key, value, hash: [0; 16], changed: true, unwritten: true, stored: false });
         self.changed.push(at);
         self.unwritten.push(at);
         at
@@ -108,11 +108,11 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
                 let before = self.slots[at as usize].replace(slot).map_or(0, |old| u128::from_le_bytes(old.hash));
                 (at, hash.wrapping_sub(before))
             }
-            None => (self.place(slot), hash),
+            None => (self.allocate(slot), hash),
         }
     }
 
-    fn place(&mut self, slot: Slot<K, V>) -> u32 {
+    fn allocate(&mut self, slot: Slot<K, V>) -> u32 {
         if let Some(at) = self.free.pop() {
             self.slots[at as usize] = Some(slot);
             return at;
@@ -125,7 +125,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     pub(crate) fn remove(&mut self, at: u32) -> Option<V> {
         let slot = self.slots[at as usize].take()?;
         self.free.push(at);
-        self.moved = self.moved.wrapping_sub(u128::from_le_bytes(slot.hash));
+        self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(slot.hash));
         if slot.stored {
             self.removed.push(slot.key);
         }
@@ -134,20 +134,20 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Hashes the changed rows and returns the change in the digest. `buffer` is scratch space for the encoding.
     pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
-        let (tag, mut moved) = (self.tag, std::mem::take(&mut self.moved));
+        let (tag, mut digest_delta) = (self.tag, std::mem::take(&mut self.digest_delta));
         for at in self.changed.drain(..) {
             let Some(slot) = self.slots[at as usize].as_mut().filter(|slot| slot.changed) else { continue };
             let hash = hash_of(buffer, tag, |to| slot.key.write(to), &slot.value);
-            moved = moved.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
+            digest_delta = digest_delta.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
             (slot.hash, slot.changed) = (hash.to_le_bytes(), false);
         }
-        moved
+        digest_delta
     }
 
     /// Writes the rows that changed since the last call. It also hashes them, which is cheap once they are encoded, and
     /// returns the change in the digest.
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
-        let (tag, mut moved) = (self.tag, std::mem::take(&mut self.moved));
+        let (tag, mut digest_delta) = (self.tag, std::mem::take(&mut self.digest_delta));
         // Write deletions first, since a row with the same key may have been added afterward.
         for key in self.removed.drain(..) {
             to.remove(tag, |to| key.write(to));
@@ -157,13 +157,13 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
             to.write_row(tag, |to| slot.key.write(to), &slot.value);
             if slot.changed {
                 let hash = to.last_hash();
-                moved = moved.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
+                digest_delta = digest_delta.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
                 slot.hash = hash.to_le_bytes();
             }
             (slot.changed, slot.unwritten, slot.stored) = (false, false, true);
         }
         self.changed.clear();
-        moved
+        digest_delta
     }
 
     /// Returns an upper bound on the number of changes that [`Slots::write`] would write.
@@ -172,15 +172,15 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     }
 
     /// Returns the amount by which [`Slots::settle`] would change the digest.
-    pub(crate) fn movement(&self) -> u128 {
+    pub(crate) fn pending_digest_delta(&self) -> u128 {
         let mut changed = self.changed.clone();
         // A slot that was emptied and reused may be listed twice.
         changed.sort_unstable();
         changed.dedup();
         let changed = changed.into_iter().filter_map(|at| self.get(at)).filter(|slot| slot.changed);
         let mut buffer = Vec::new();
-        let moved = changed.map(|slot| self.hash(slot, &mut buffer).wrapping_sub(u128::from_le_bytes(slot.hash)));
-        moved.fold(self.moved, u128::wrapping_add)
+        let digest_delta = changed.map(|slot| self.hash(slot, &mut buffer).wrapping_sub(u128::from_le_bytes(slot.hash)));
+        digest_delta.fold(self.digest_delta, u128::wrapping_add)
     }
 
     /// Recomputes the sum of all row hashes from scratch.

@@ -34,7 +34,7 @@ use crate::request::{ClientRow, OutcomeRow};
 use crate::row::{RowError, Table as Tag};
 use crate::selector::{Labels, Selector};
 use crate::sharing::usage::Usage;
-use crate::sharing::{Counted, Team};
+use crate::sharing::{CountedLease, Team};
 use crate::statistics::Statistics;
 use crate::table::Table;
 use crate::time::LogTime;
@@ -201,8 +201,8 @@ impl State {
 
     /// The digest of all rows. Costs as much as to encode those that changed since it was last settled.
     pub fn digest(&self) -> Digest {
-        let others = [self.outcomes.movement(), self.cold.movement(&self.workers)];
-        let moves = each_table!(self, movement()).into_iter().chain(others);
+        let others = [self.outcomes.pending_digest_delta(), self.cold.pending_digest_delta(&self.workers)];
+        let moves = each_table!(self, pending_digest_delta()).into_iter().chain(others);
         Digest(moves.fold(self.sum, u128::wrapping_add).to_be_bytes())
     }
 
@@ -255,12 +255,12 @@ impl State {
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
         let before = IndexKeys::of(worker);
         // Most clusters have no shared pool.
-        let counted = (!self.index.shares.is_empty()).then(|| Counted::of(worker));
+        let counted = (!self.index.shares.is_empty()).then(|| CountedLease::of(worker));
         let answer = change(worker);
         let after = IndexKeys::of(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
-            self.share_worker(id, counted);
+            self.update_share_for_worker(id, counted);
         }
         if before != after {
             self.move_worker(id, Some(before), Some(after));
@@ -281,7 +281,7 @@ impl State {
         let slot = self.workers.find(&id).expect("it was put a moment ago");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
         self.move_worker(&id, None, Some(after));
-        self.share_worker(&id, None);
+        self.update_share_for_worker(&id, None);
     }
 
     /// Another agent has the worker from now on.
@@ -418,13 +418,13 @@ impl State {
         }
         let (id, pool) = (waiter.id, waiter.pool.clone());
         self.waiters.put(id, waiter);
-        self.share_waiter(&pool, id, true);
+        self.update_share_for_waiter(&pool, id, true);
     }
 
     pub(crate) fn remove_waiter(&mut self, id: WaiterId) -> Waiter {
         if !self.index.shares.is_empty() {
             let pool = self.waiters.get(&id).expect("only waiters that exist are removed").pool.clone();
-            self.share_waiter(&pool, id, false);
+            self.update_share_for_waiter(&pool, id, false);
         }
         let waiter = self.waiters.remove(&id).expect("only waiters that exist are removed");
         let count = self.counts.remove(&id).unwrap_or(1);
@@ -509,7 +509,7 @@ impl State {
         self.statistics.put(pool.id.clone(), Statistics::default());
         let id = pool.id.clone();
         self.pools.put(id.clone(), pool);
-        self.reshare(&id);
+        self.rebuild_share_index(&id);
     }
 
     /// Marks a pool as deleted: it is emptied from now on.

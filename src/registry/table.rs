@@ -240,9 +240,9 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.changes_count()
     }
 
-    /// See [`Slots::movement`].
-    pub(crate) fn movement(&self) -> u128 {
-        self.slots.movement()
+    /// See [`Slots::pending_digest_delta`].
+    pub(crate) fn pending_digest_delta(&self) -> u128 {
+        self.slots.pending_digest_delta()
     }
 
     /// The sum of all rows' hashes, computed anew.

@@ -63,7 +63,7 @@ impl State {
         let index = &self.index.pools[pool];
         let eligible = index.wait_queues.keys().filter(|key| index.first_in_turn(key).is_some());
         let mut candidates: Vec<_> =
-            eligible.filter_map(|key| Some((share.first_asker(index, key, queued_by)?, key))).collect();
+            eligible.filter_map(|key| Some((share.first_preemptor(index, key, queued_by)?, key))).collect();
         candidates.sort_unstable();
         let mut preemptions = candidates.into_iter().map(|((_, waiter), key)| (waiter, self.preemption_victims(pool, key)));
         preemptions.find(|(_, workers)| !workers.is_empty())

@@ -119,7 +119,7 @@ impl Entry<'_> {
             self.state.forget_usage(id);
         }
         if old_sharing != new_sharing {
-            self.state.reshare(id);
+            self.state.rebuild_share_index(id);
         }
         if before.plan.root() != spec.plan.root() {
             self.recheck_for_root(id, &before);

@@ -12,7 +12,7 @@ use crate::id::{PoolId, WaiterId, WorkerId};
 use crate::limits;
 use crate::refusal::Refusal;
 use crate::selector::Labels;
-use crate::sharing::usage::Ended;
+use crate::sharing::usage::LeaseUsage;
 use crate::sharing::{Grounds, Party, Turn};
 use crate::state::State;
 use crate::time::{LogTime, Millis};
@@ -111,7 +111,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
         let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
-        let ended = Ended { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
+        let ended = LeaseUsage { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
         let account = sharing.account(&lease.job_labels);
         if sharing.share_by.is_some() {
             let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));

@@ -35,7 +35,7 @@ impl State {
             let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
             let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
             let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
-            ensure(worker.is_some_and(Worker::is_on_its_way), || format!("{id} is marked as preempted but is not being freed"))?;
+            ensure(worker.is_some_and(Worker::is_being_freed), || format!("{id} is marked as preempted but is not being freed"))?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
             let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
             ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;

@@ -24,14 +24,14 @@ use crate::time::Millis;
 pub struct EncodedReceipt(Buffer);
 
 /// A receipt's bytes within the buffer, and its decoded view.
-type Found<'a> = (&'a [u8], ReceiptView<'a>);
+type BorrowedReceipt<'a> = (&'a [u8], ReceiptView<'a>);
 
 self_cell::self_cell! {
     /// A shared buffer together with the receipt that borrows from it.
     struct Buffer {
         owner: Arc<[u8]>,
         #[covariant]
-        dependent: Found,
+        dependent: BorrowedReceipt,
     }
 }
 
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_receipt_whose_bytes_it_has() {
+    fn encoded_receipt_round_trips() {
         let (made, read) = (EncodedReceipt::from(receipt()), read(encode(&receipt())).unwrap());
         for one in [&made, &read] {
             assert_eq!((one.bytes(), one.decode()), (&encode(&receipt())[1..], receipt()));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_says_what_the_receipt_says() {
+    fn view_matches_owned_receipt() {
         let (receipt, whole) = (read(encode(&receipt())).unwrap(), receipt());
         let view = receipt.view();
         assert_eq!((view.generation, &view.measures, view.took), (whole.generation, &whole.measures, whole.took));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed_before_anybody_looks() {
+    fn corrupt_or_truncated_receipt_fails_to_decode() {
         let mut bytes = encode(&receipt());
         let letter = bytes.iter().position(|byte| *byte == 0xc3).expect("it has a letter of two bytes");
         bytes[letter] = 0xff;

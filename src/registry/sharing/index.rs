@@ -20,7 +20,7 @@ use crate::time::LogTime;
 use crate::waiter::{Place, QueueKey, Waiter};
 
 /// A queue key that sorts before all others, for use as a range bound.
-static LEAST: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
+static MIN_QUEUE_KEY: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
 
 /// The number of leases on workers of each class.
 pub(crate) type ByClass = BTreeMap<u32, u64>;
@@ -41,7 +41,7 @@ pub(crate) struct ShareIndex {
     /// The queues in which each party has a line.
     lines: BTreeSet<(Party, QueueKey)>,
     /// The multi-worker waiters, by the limits in which they reserve capacity.
-    keepers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
+    reservers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
     /// The number of waiters that want several workers.
     pub(crate) several: u64,
     /// The workers that are being freed by preemption, each with the waiter that it is meant for.
@@ -62,7 +62,7 @@ impl ShareIndex {
     /// misses on those copies would dominate a search.
     fn party(&self, job_labels: &Labels) -> Party {
         let party = self.sharing.party(job_labels);
-        let waiting = || self.lines.range((party.clone(), LEAST.clone())..).next().map(|(known, _)| known);
+        let waiting = || self.lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).next().map(|(known, _)| known);
         let known = self.has.get_key_value(&party).map(|(known, _)| known).or_else(waiting);
         known.filter(|known| **known == party).cloned().unwrap_or(party)
     }
@@ -86,21 +86,21 @@ impl ShareIndex {
     }
 
     /// Adds a waiter to the index, or removes it if `insert` is false.
-    pub(crate) fn list(&mut self, pool: &PoolIndex, (waiter, count): (&Waiter, u32), comes: bool) -> FirstWaiters {
+    pub(crate) fn list(&mut self, pool: &PoolIndex, (waiter, count): (&Waiter, u32), insert: bool) -> FirstWaiters {
         let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
-        self.list_asker((waiter, count), comes);
+        self.update_preemptor((waiter, count), insert);
         let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
-        let has = |_: &Team, scope: &Scope| has_of(self.has.get(&party), pool, scope);
-        let (before, after) = lanes[usize::from(party.makes_way)].list((&party.team, &counters), waiter, comes, &has);
+        let has = |_: &Team, scope: &Scope| workers_held(self.has.get(&party), pool, scope);
+        let (before, after) = lanes[usize::from(party.makes_way)].list((&party.team, &counters), waiter, insert, &has);
         if lanes.iter().all(|lane| lane.lines.is_empty()) {
             self.lanes.remove(&key);
         }
         if count > 1 {
-            self.several = self.several.strict_add_signed(if comes { 1 } else { -1 });
+            self.several = self.several.strict_add_signed(if insert { 1 } else { -1 });
             for counter in counters.iter() {
-                self.list_keeper(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), comes);
+                self.update_reserver(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), insert);
             }
         }
         match (before, after) {
@@ -111,52 +111,52 @@ impl ShareIndex {
         (before.map(|line| line.first.1), after.map(|line| line.first.1))
     }
 
-    fn list_keeper(&mut self, counter: &Counter, key: &QueueKey, keeper: (bool, Place), comes: bool) {
-        let queues = self.keepers.entry(counter.clone()).or_default();
-        let keepers = queues.entry(key.clone()).or_default();
-        if comes {
-            keepers.insert(keeper);
+    fn update_reserver(&mut self, counter: &Counter, key: &QueueKey, keeper: (bool, Place), insert: bool) {
+        let queues = self.reservers.entry(counter.clone()).or_default();
+        let reservers = queues.entry(key.clone()).or_default();
+        if insert {
+            reservers.insert(keeper);
             return;
         }
-        keepers.remove(&keeper);
-        if keepers.is_empty() {
+        reservers.remove(&keeper);
+        if reservers.is_empty() {
             queues.remove(key);
         }
         if queues.is_empty() {
-            self.keepers.remove(counter);
+            self.reservers.remove(counter);
         }
     }
 
     /// Adds or removes a waiter as a candidate for preemption or, if jobs are already being preempted for it, in the
     /// promised capacity.
-    fn list_asker(&mut self, (waiter, count): (&Waiter, u32), comes: bool) {
+    fn update_preemptor(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
         }
         let counters = self.sharing.counters(&waiter.job_labels);
         if self.asked_for(waiter.id).next().is_some() {
-            let by = if comes { i64::from(count) } else { -i64::from(count) };
+            let by = if insert { i64::from(count) } else { -i64::from(count) };
             counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
             return;
         }
-        let askers = &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].askers;
-        if comes {
-            askers.insert(&(), &counters, (waiter.queued_at, waiter.id));
+        let preemptors = &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].preemptors;
+        if insert {
+            preemptors.insert(&(), &counters, (waiter.queued_at, waiter.id));
         } else {
-            askers.remove(&(), &counters, (waiter.queued_at, waiter.id));
+            preemptors.remove(&(), &counters, (waiter.queued_at, waiter.id));
         }
     }
 
     /// Records that a worker is being freed for a waiter, or removes that record if `insert` is false.
-    pub(crate) fn list_asked(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, comes: bool) {
-        self.list_asker(waiter, false);
+    pub(crate) fn list_asked(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
+        self.update_preemptor(waiter, false);
         let pair = (waiter.0.id, worker.clone());
-        if comes {
+        if insert {
             self.asked.insert(pair);
         } else {
             self.asked.remove(&pair);
         }
-        self.list_asker(waiter, true);
+        self.update_preemptor(waiter, true);
     }
 
     /// Returns the workers that are being freed for a waiter by preemption.
@@ -213,9 +213,9 @@ impl ShareIndex {
     fn room(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
         let bound = self.sharing.bound(counter);
         let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
-        let Some(queues) = self.keepers.get(counter).filter(|_| room > 0) else { return room };
-        let hopeful = queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
-        let first = hopeful.filter_map(|(key, keepers)| Some((*keepers.first()?, key.1))).min();
+        let Some(queues) = self.reservers.get(counter).filter(|_| room > 0) else { return room };
+        let satisfiable = queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
+        let first = satisfiable.filter_map(|(key, reservers)| Some((*reservers.first()?, key.1))).min();
         room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
     }
 
@@ -227,7 +227,7 @@ impl ShareIndex {
     }
 
     /// Returns the number of a queue's waiters that are neither preemptible nor held back, and the first of them.
-    pub(crate) fn unheld(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
+    pub(crate) fn eligible_waiters(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
         let all = self.lanes[key][0].waiters.members();
         let open = all.filter(|((place, _), counters)| self.held_by(pool, counters, key.1, (false, *place)).is_none());
         let (count, first) = open.fold((0, None), |(count, first): (u64, Option<Place>), ((place, _), _)| {
@@ -246,7 +246,7 @@ impl ShareIndex {
         let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
         let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
         let has =
-            |team: &Team, scope: &Scope| has_of(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope);
+            |team: &Team, scope: &Scope| workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope);
         for key in &open {
             self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)].sort(&scope, &has);
         }
@@ -262,7 +262,7 @@ impl ShareIndex {
 
     /// Returns the longest-waiting waiter of a queue for which a job may be preempted, provided that it was queued no
     /// later than `by`.
-    pub(crate) fn first_asker(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
+    pub(crate) fn first_preemptor(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
         // Assume a position behind all reservations, so that no job is preempted for a waiter that a limit would then
         // hold back.
         let last = (false, (u64::MAX, WaiterId(u64::MAX)));
@@ -271,8 +271,8 @@ impl ShareIndex {
             let room = self.room(pool, counter, if is_keeper { Default::default() } else { last });
             room >= self.promised.get(counter).copied().unwrap_or(0) + u64::from(key.1)
         };
-        let mut ripe = self.lanes[key][0].askers.fronts().take_while(|((came, _), _)| *came <= by);
-        ripe.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
+        let mut overdue = self.lanes[key][0].preemptors.fronts().take_while(|((came, _), _)| *came <= by);
+        overdue.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
     }
 
     /// Returns the workers of the first `count` leases to preempt for a queue's waiters.
@@ -285,10 +285,10 @@ impl ShareIndex {
 }
 
 fn queues_of<'a>(lines: &'a BTreeSet<(Party, QueueKey)>, party: &'a Party) -> impl Iterator<Item = &'a QueueKey> {
-    lines.range((party.clone(), LEAST.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
+    lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
 }
 
-fn has_of(leases: Option<&ByClass>, pool: &PoolIndex, scope: &Scope) -> u64 {
+fn workers_held(leases: Option<&ByClass>, pool: &PoolIndex, scope: &Scope) -> u64 {
     let Some((leases, selector)) = leases.zip(scope.as_ref()) else { return 0 };
     leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
 }

@@ -29,7 +29,7 @@ pub(super) struct Lane {
     /// The lines, ordered by how long they have gone unserved.
     by_age: BTreeSet<(LogTime, Place, Team)>,
     /// The waiters for which a job may be preempted, ordered by arrival time.
-    pub(super) askers: Groups<(), (LogTime, WaiterId)>,
+    pub(super) preemptors: Groups<(), (LogTime, WaiterId)>,
     orders: Orders,
 }
 
@@ -74,7 +74,7 @@ impl PartialEq for Orders {
 impl Eq for Orders {}
 
 impl Line {
-    fn stood(self) -> LogTime {
+    fn waiting_since(self) -> LogTime {
         self.since.map_or(self.queued_at, |since| since.max(self.queued_at))
     }
 
@@ -106,11 +106,11 @@ impl Lane {
         &mut self,
         (team, counters): (&Team, &Counters),
         waiter: &Waiter,
-        comes: bool,
+        insert: bool,
         has: &dyn Fn(&Team, &Scope) -> u64,
     ) -> (Option<Line>, Option<Line>) {
         let member = ((waiter.rank, waiter.id), waiter.queued_at);
-        if comes {
+        if insert {
             self.waiters.insert(team, counters, member);
         } else {
             self.waiters.remove(team, counters, member);
@@ -136,11 +136,11 @@ impl Lane {
         }
         if let Some(line) = before {
             self.lines.remove(team);
-            self.by_age.remove(&(line.stood(), line.first, team.clone()));
+            self.by_age.remove(&(line.waiting_since(), line.first, team.clone()));
         }
         if let Some(line) = after {
             self.lines.insert(team.clone(), line);
-            self.by_age.insert((line.stood(), line.first, team.clone()));
+            self.by_age.insert((line.waiting_since(), line.first, team.clone()));
         }
         for order in &mut self.orders.0 {
             let known = before.map(|line| order.remove(team, line));
@@ -184,18 +184,18 @@ impl Lane {
             let mut fronts = self.waiters.fronts_of(team);
             fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
         };
-        let late = self.by_age.iter().take_while(|(stood, ..)| *stood < late_before);
-        let late = late.map(|(stood, place, team)| {
-            (Turn { makes_way, in_time: false, has: 0, standing: stood.0, place: *place }, team)
+        let late = self.by_age.iter().take_while(|(waiting_since, ..)| *waiting_since < late_before);
+        let late = late.map(|(waiting_since, place, team)| {
+            (Turn { makes_way, in_time: false, has: 0, standing: waiting_since.0, place: *place }, team)
         });
-        if let Some(turn) = least(late, |turn, team| Some(Turn { place: open(team)?, ..turn })) {
+        if let Some(turn) = lowest_turn(late, |turn, team| Some(Turn { place: open(team)?, ..turn })) {
             return Some(turn);
         }
         let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has sorted");
         let in_time = order.turns.iter().map(|(has, standing, place, team)| {
             (Turn { makes_way, in_time: true, has: *has, standing: *standing, place: *place }, team)
         });
-        least(in_time, |turn, team| {
+        lowest_turn(in_time, |turn, team| {
             let place = open(team)?;
             Some(Turn { standing: self.lines[team].standing(place), place, ..turn })
         })
@@ -204,7 +204,7 @@ impl Lane {
 
 /// Returns the lowest turn among lines that are sorted by the turn of their first waiter. If that waiter is held back,
 /// `actual` gives the line's later turn, or `None`.
-fn least<'a>(
+fn lowest_turn<'a>(
     sorted: impl Iterator<Item = (Turn, &'a Team)>,
     actual: impl Fn(Turn, &Team) -> Option<Turn>,
 ) -> Option<Turn> {

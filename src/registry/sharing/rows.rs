@@ -19,13 +19,13 @@ use crate::worker::{StateKind, Worker};
 
 /// The fields of a lease that the sharing index depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Counted {
+pub(crate) struct CountedLease {
     class: u32,
     epoch: Token,
     job_labels: Arc<Labels>,
 }
 
-impl Counted {
+impl CountedLease {
     pub(crate) fn of(worker: &Worker) -> Option<Self> {
         let lease = worker.lease()?;
         Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
@@ -39,31 +39,31 @@ impl Worker {
     }
 
     /// Returns `true` if the worker is expected to become available again after its lease.
-    fn comes_back(&self) -> bool {
+    fn will_return_to_service(&self) -> bool {
         self.cordon.is_none() && self.pending_move.is_none() && self.session.is_some()
     }
 
     /// Returns `true` if a waiter for which this worker was preempted can still expect to get it.
-    pub(crate) fn is_on_its_way(&self) -> bool {
-        self.comes_back() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
+    pub(crate) fn is_being_freed(&self) -> bool {
+        self.will_return_to_service() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
     }
 }
 
 impl State {
     /// Updates the sharing index after a worker has changed. This must run before the other indexes are updated, since
     /// they may remove the worker's class.
-    pub(crate) fn share_worker(&mut self, id: &WorkerId, before: Option<Counted>) {
+    pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
-        let (after, classes) = (Counted::of(worker), &self.index.pools[&id.pool].classes);
+        let (after, classes) = (CountedLease::of(worker), &self.index.pools[&id.pool].classes);
         // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {
-            if let Some(Counted { class, epoch, job_labels }) = &before {
+            if let Some(CountedLease { class, epoch, job_labels }) = &before {
                 may_serve |= share.count((*class, &classes[class].labels), job_labels, -1);
                 share.list_yielding((*class, *epoch), &id.name, None);
             }
-            if let Some(Counted { class, job_labels, .. }) = &after {
+            if let Some(CountedLease { class, job_labels, .. }) = &after {
                 share.count((*class, &classes[class].labels), job_labels, 1);
             }
         }
@@ -71,7 +71,7 @@ impl State {
             self.unsettled.insert(id.pool.clone());
         }
         if share.sharing.make_way.is_some() {
-            let asked_for = self.asked.get(id).copied().filter(|_| worker.is_on_its_way());
+            let asked_for = self.asked.get(id).copied().filter(|_| worker.is_being_freed());
             self.set_asked(id, asked_for);
         }
     }
@@ -81,11 +81,11 @@ impl State {
         let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
         if self.asked.get(id).copied() != to {
             let before = self.asked.remove(id);
-            for (waiter, comes) in [(before, false), (to, true)] {
+            for (waiter, insert) in [(before, false), (to, true)] {
                 let Some(waiter) = waiter else { continue };
                 let count = self.counts.get(&waiter).copied().unwrap_or(1);
                 let row = self.waiters.get(&waiter).expect("workers are on their way only to those who wait");
-                share.list_asked((row, count), &id.name, comes);
+                share.list_asked((row, count), &id.name, insert);
             }
             to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
         }
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Adds a waiter to the sharing index after the other indexes have it, or removes it before its row is deleted.
-    pub(crate) fn share_waiter(&mut self, pool: &PoolId, id: WaiterId, comes: bool) {
+    pub(crate) fn update_share_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
         for name in share.asked_for(id).cloned().collect::<Vec<_>>() {
             // The preempted job still ends, since it has been told to. Its worker can be promised to the next waiter.
@@ -102,7 +102,7 @@ impl State {
         let count = self.requested_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
-        let (before, after) = share.list(&self.index.pools[pool], (waiter, count), comes);
+        let (before, after) = share.list(&self.index.pools[pool], (waiter, count), insert);
         if share.several > 0 || count > 1 {
             self.unsettled.insert(pool.clone());
         }
@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Rebuilds a pool's sharing index under its current settings.
-    pub(crate) fn reshare(&mut self, pool: &PoolId) {
+    pub(crate) fn rebuild_share_index(&mut self, pool: &PoolId) {
         if let Some(old) = self.index.shares.remove(pool) {
             for (_, first) in old.first_waiters() {
                 self.since.remove(&first);
@@ -170,6 +170,6 @@ impl State {
 fn list_yielding(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();
-    let could = worker.comes_back() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
-    share.list_yielding((worker.class, lease.epoch), &worker.id.name, could.then_some(leaving));
+    let is_preemptible = worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
+    share.list_yielding((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
 }

@@ -15,7 +15,7 @@ use crate::time::{LogTime, Millis};
 pub const OTHER_TEAMS: &str = "*";
 
 /// The number of recent leases that the moving average of lease durations covers.
-const LEASES_REMEMBERED: u64 = 50;
+const AVERAGE_WINDOW_LEASES: u64 = 50;
 
 /// The accumulated usage of one team in a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub struct Usage {
     pub worker_time: Millis,
     /// The number of leases that ended by preemption.
     pub made_way: u64,
-    /// The number of leases in the average `usual`, up to `LEASES_REMEMBERED`.
+    /// The number of leases in the average `usual`, up to `AVERAGE_WINDOW_LEASES`.
     measured: u64,
     /// The moving average of the lease durations, excluding preemptible jobs.
     usual: Millis,
@@ -35,7 +35,7 @@ pub struct Usage {
 }
 
 /// The usage data of a lease that has ended.
-pub(crate) struct Ended {
+pub(crate) struct LeaseUsage {
     pub(crate) took: Millis,
     pub(crate) made_way: bool,
     /// Whether the lease is representative enough to count toward the average duration.
@@ -63,7 +63,7 @@ impl State {
         rows.take_while(move |((of, _), _)| of == pool).map(|((_, team), usage)| (team, usage))
     }
 
-    pub(crate) fn count_usage(&mut self, pool: &PoolId, team: Team, ended: &Ended) {
+    pub(crate) fn count_usage(&mut self, pool: &PoolId, team: Team, ended: &LeaseUsage) {
         // A row key must not contain a zero byte.
         let key = (pool.clone(), if team.contains('\0') { OTHER_TEAMS.into() } else { team });
         if self.usage.turn_to(&key).is_none() {
@@ -77,7 +77,7 @@ impl State {
         usage.made_way += u64::from(ended.made_way);
         usage.last = now;
         if ended.is_usual {
-            usage.measured = LEASES_REMEMBERED.min(usage.measured + 1);
+            usage.measured = AVERAGE_WINDOW_LEASES.min(usage.measured + 1);
             usage.usual = Millis((usage.usual.0 * (usage.measured - 1) + ended.took.0) / usage.measured);
         }
     }
