@@ -1,16 +1,17 @@
-//! The state: every table, the indexes over them, and the digest.
+//! The registry's state: its tables, the indexes over them and the digest.
 //!
-//! Tables are the truth and go to the durable copy; indexes are built from them. A change goes through a method here
-//! that keeps both in step. Changed rows are encoded when they are taken, and when the digest is settled: under load most
-//! change again before that, or go.
+//! The tables are the source of truth and are written to durable storage. The indexes are derived from them, and the
+//! methods here keep both in sync. All decisions are made in `apply`. A changed row is encoded only when the changes
+//! are taken or the digest is settled, because under load most rows change again or are deleted before then.
 //!
-//! Invariants (asserted by [`State::check`])
-//! * The indexes equal those built anew from the tables; the digest equals the sum of all rows' hashes.
-//! * Cleaning, Ready and Available have a live session; no token of a worker is above the counter.
-//! * No waiter could have what it waits for, unless grants are pending in its pool. Available workers that fit one that wants
-//!   several are kept for it in its turn.
+//! # Invariants
 //!
-//! Never here: decisions; those are in `apply`.
+//! These are verified by [`State::check`].
+//!
+//! * The indexes equal those rebuilt from the tables, and the digest equals the sum of all row hashes.
+//! * Every Cleaning, Ready or Available worker has a live session, and no worker's token is above the counter.
+//! * No waiter could be granted what it waits for, unless grants are pending in its pool. Available workers that match
+//!   a multi-worker waiter are reserved for it when its turn comes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +43,8 @@ use crate::waiter::Waiter;
 use crate::warm::CacheId;
 use crate::worker::Worker;
 
-/// Calls a method of every [`Table`] of a state, and gives the results as an array. A new table is listed here.
+/// Calls a method on every [`Table`] of a state and returns the results as an array. Every new table must be listed
+/// here.
 macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
@@ -53,76 +55,76 @@ macro_rules! each_table {
 }
 pub(crate) use each_table;
 
-/// The whole state of a group: what is hot, in memory.
+/// The in-memory state of the registry, which every replica derives from the log.
 #[derive(Debug, Clone)]
 pub struct State {
     pub(crate) group: Table<(), Group>,
     pub(crate) pools: Table<PoolId, Pool>,
-    /// Settings that open runs froze and the pool has left behind.
+    /// Earlier pool settings that open runs still use, by pool and generation.
     pub(crate) frozen: Table<(PoolId, u64), Arc<PoolSpec>>,
     pub(crate) classes: Table<(PoolId, u32), Arc<Labels>>,
     pub(crate) agents: Table<AgentId, Agent>,
     pub(crate) workers: Table<WorkerId, Worker>,
-    /// When something is due for a worker, by the slot of its row.
+    /// The deadline of each worker, by the slot of its row.
     pub(crate) deadlines: DeadlineIndex<WorkerId>,
     pub(crate) waiters: Table<WaiterId, Waiter>,
-    /// How many workers a waiter wants, where that is more than one.
+    /// The number of workers that each waiter wants, stored only if it is more than one.
     pub(crate) counts: Table<WaiterId, u32>,
     pub(crate) outcomes: Outcomes,
     pub(crate) clients: Table<ClientId, ClientRow>,
     pub(crate) marks: Table<Revision, Mark>,
     pub(crate) statistics: Table<PoolId, Statistics>,
     pub(crate) job_keys: Table<JobKeyId, JobKey>,
-    /// Empty but in a restored cluster.
+    /// The cluster's lineage, which is present only if it was restored.
     pub(crate) lineage: Table<(), Lineage>,
     pub(crate) accounts: Table<AccountId, Account>,
-    /// Of the accounts that were given one. Each other is a team of its own.
+    /// The team of each account that was given one. Any other account is its own team.
     pub(crate) teams: Table<AccountId, Arc<str>>,
-    /// The caches that a worker has had lately, the newest first.
+    /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
-    /// The last visits to a worker's jobs, the oldest first.
+    /// The most recent visits to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
-    /// In shared pools: the `since` of a line, by its first waiter.
+    /// The `since` time of each line in a shared pool, by the line's first waiter.
     pub(crate) since: Table<WaiterId, LogTime>,
-    /// In shared pools: the waiter to which a worker is on its way.
+    /// The waiter for which each preempted worker is being freed.
     pub(crate) asked: Table<WorkerId, WaiterId>,
     pub(crate) usage: Table<(PoolId, Team), Usage>,
     pub(crate) failed_checks: Table<WorkerId, FailedCheck>,
     pub(crate) pool_checks: Table<PoolId, PoolChecks>,
     pub(crate) job_results: Table<PoolId, JobResults>,
-    /// Shared pools in which the command that is being applied may have given somebody a turn; empty between commands.
+    /// The shared pools in which the current command may have made a waiter eligible. Empty between commands.
     pub(crate) unsettled: BTreeSet<PoolId>,
     pub(crate) cold: Cold,
     pub(crate) index: Index,
-    /// Classes that fit a selector, by pool: a memory of answers, without influence on them.
+    /// A cache of the classes that match each selector, by pool. It never affects results.
     pub(crate) answers: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
-    /// The sum of all rows' hashes, as it was last settled.
+    /// The sum of all row hashes as of the last time the digest was settled.
     pub(crate) sum: u128,
-    /// Changes of cold rows since they were last taken, and in [`State::take_changes`] of all others.
+    /// The changes to cold rows since the last [`State::take_changes`], which adds the changes to all other rows.
     pub(crate) pending: Changes,
-    /// For the bytes of a row while it is hashed.
+    /// Scratch space for encoding a row while it is hashed.
     pub(crate) buffer: Vec<u8>,
 }
 
-/// Rows that are not the rows of a state.
+/// An error from loading a state from stored rows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// A key of no known table.
+    /// A row's key belongs to no known table.
     #[error("row of unknown table {0:?}")]
     UnknownTable(Option<u8>),
-    /// A key or a value that does not decode.
+    /// A row's key or value cannot be decoded.
     #[error("table {table}: {error}")]
     Malformed {
-        /// The table's tag.
+        /// The tag of the row's table.
         table: u8,
-        /// What is wrong.
+        /// The decoding error.
         error: RowError,
     },
-    /// Rows that contradict each other.
+    /// The rows contradict each other.
     #[error("rows contradict each other: {0}")]
     Inconsistent(String),
-    /// A feature level that this build does not know.
+    /// The state has a feature level that this build does not support.
     #[error("feature level {0} is unknown")]
     UnknownFeatureLevel(u32),
 }
@@ -172,17 +174,17 @@ impl Default for State {
 }
 
 impl State {
-    /// The state before the first entry.
+    /// Creates the empty state that precedes the first log entry.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What changed since the last call.
+    /// Takes the row changes made since the last call, for writing to durable storage.
     pub fn take_changes(&mut self) -> Changes {
         self.swap_changes(Changes::default())
     }
 
-    /// As [`State::take_changes`]; the next ones go into `next`, which is empty.
+    /// Takes the row changes like [`State::take_changes`], and reuses the empty buffer `next` for later changes.
     pub fn swap_changes(&mut self, next: Changes) -> Changes {
         let to = &mut self.pending;
         let hot = each_table!(self, write(to));
@@ -193,30 +195,30 @@ impl State {
         std::mem::replace(&mut self.pending, next)
     }
 
-    /// How many changes of rows the next call will take, or a few more.
+    /// Returns an upper bound on the number of row changes that [`State::take_changes`] would return.
     pub fn changes_count(&self) -> usize {
         let hot: usize = each_table!(self, changes_count()).into_iter().sum();
         self.pending.len() + self.cold.changes_count() + self.outcomes.changes_count() + hot
     }
 
-    /// The digest of all rows. Costs as much as to encode those that changed since it was last settled.
+    /// Returns the digest of all rows. This encodes every row that has changed since the digest was last settled.
     pub fn digest(&self) -> Digest {
         let others = [self.outcomes.pending_digest_delta(), self.cold.pending_digest_delta(&self.workers)];
         let moves = each_table!(self, pending_digest_delta()).into_iter().chain(others);
         Digest(moves.fold(self.sum, u128::wrapping_add).to_be_bytes())
     }
 
-    /// The revision of the last applied entry.
+    /// Returns the revision of the last applied entry.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Log time.
+    /// Returns the current log time.
     pub fn log_time(&self) -> LogTime {
         self.group().log_time
     }
 
-    /// The group's row.
+    /// Returns the row of cluster-wide state.
     pub fn group(&self) -> &Group {
         self.group.get(&()).expect("the group's row always exists")
     }
@@ -225,7 +227,7 @@ impl State {
         self.group.edit(&()).expect("the group's row always exists")
     }
 
-    /// Draws the next token.
+    /// Issues the next token from the cluster's counter.
     pub(crate) fn draw(&mut self) -> Token {
         let group = self.edit_group();
         let token = Token(group.next_token);
@@ -233,8 +235,8 @@ impl State {
         token
     }
 
-    /// Gives the digest what changed since the last call. [`State::take_changes`] does it too; by itself it is for those who want the
-    /// digest after each entry.
+    /// Adds the changes since the last call to the digest. [`State::take_changes`] also does this, so a separate call
+    /// is useful only if the digest is read after each entry.
     pub fn settle_digest(&mut self) {
         let buffer = &mut self.buffer;
         let hot = each_table!(self, settle(buffer));
@@ -242,14 +244,14 @@ impl State {
         self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
     }
 
-    /// Log time has gone on.
+    /// Indexes the deferred deadlines after log time has advanced.
     pub(crate) fn age(&mut self) {
         let now = self.log_time();
         self.outcomes.age(now);
         self.deadlines.age(now, |slot| self.workers.key_in(slot).cloned());
     }
 
-    /// Changes a worker's row and moves the indexes with it. Its agent is changed by [`State::give_worker`].
+    /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::give_worker`].
     pub(crate) fn change_worker<T>(&mut self, id: &WorkerId, change: impl FnOnce(&mut Worker) -> T) -> T {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
@@ -268,7 +270,7 @@ impl State {
         answer
     }
 
-    /// A worker's row, to change what no index looks at.
+    /// Returns a worker for modification. The caller must not change any indexed field.
     pub(crate) fn edit_worker(&mut self, id: &WorkerId) -> &mut Worker {
         self.workers.edit(id).expect("only workers that exist are changed")
     }
@@ -284,15 +286,15 @@ impl State {
         self.update_share_for_worker(&id, None);
     }
 
-    /// Another agent has the worker from now on.
+    /// Transfers a worker to another agent.
     pub(crate) fn give_worker(&mut self, id: &WorkerId, agent: &AgentId) {
         let before = self.change_worker(id, |worker| std::mem::replace(&mut worker.agent, agent.clone()));
         self.index.unlist_worker(&before, id);
         self.index.list_worker(agent, id);
     }
 
-    /// The name of a worker as its row has it, or will have it: rows, indexes and events share its text, and that of its pool. What
-    /// a command does to a worker begins with this.
+    /// Returns a copy of `id` that shares its strings with the worker's row, or with its pool if the worker is new.
+    /// Command handlers call this first, so that rows, indexes and events share one allocation.
     pub(crate) fn shared_name(&mut self, id: &WorkerId) -> WorkerId {
         if let Some(known) = self.workers.turn_to(id) {
             return known.clone();
@@ -312,7 +314,7 @@ impl State {
         self.forget_agent(&worker.agent);
     }
 
-    /// Removes the row of an agent that has neither a session nor a worker's row: there is nothing left to fence.
+    /// Deletes an agent that has neither a session nor any workers, since there is nothing left to fence.
     pub(crate) fn forget_agent(&mut self, id: &AgentId) {
         let gone = self.agents.get(id).is_some_and(|agent| agent.session.is_none());
         if gone && !self.index.agent_workers.contains_key(id) {
@@ -321,7 +323,8 @@ impl State {
         }
     }
 
-    /// Sets when the account of an agent ends, where it has one: never while it has a row.
+    /// Sets the expiry time of an agent's account, if it has one. The account must not expire while the agent has a
+    /// row.
     pub(crate) fn limit_agent_account(&mut self, id: &AgentId, expires_at: Option<LogTime>) {
         // Most clusters have no accounts.
         if self.accounts.len() > 0 {
@@ -329,7 +332,7 @@ impl State {
         }
     }
 
-    /// Sets when an account ends, if there is one.
+    /// Sets the expiry time of an account, if it exists.
     pub(crate) fn limit_account(&mut self, id: &AccountId, expires_at: Option<LogTime>) {
         let Some(account) = self.accounts.edit(id) else { return };
         if let Some(at) = std::mem::replace(&mut account.expires_at, expires_at) {
@@ -338,7 +341,7 @@ impl State {
         self.index.account_ends.extend(expires_at.map(|at| (at, id.clone())));
     }
 
-    /// Puts an account, whether there was one or not.
+    /// Inserts or replaces an account.
     pub(crate) fn put_account(&mut self, id: &AccountId, account: Account) {
         self.remove_account(id);
         self.index.account_ends.extend(account.expires_at.map(|at| (at, id.clone())));
@@ -372,7 +375,7 @@ impl State {
         }
     }
 
-    /// The class of these labels, made if it is new.
+    /// Returns the number of the class with these labels, creating the class if needed.
     pub(crate) fn class_of(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
         let index = self.index.pools.get_mut(pool).expect("the caller has found the pool");
         if let Some(class) = index.class_of.get(labels) {
@@ -394,7 +397,7 @@ impl State {
         self.answers.remove(pool);
     }
 
-    /// The classes that fit a selector, from memory where the pool's classes have not changed since.
+    /// Returns the classes that match a selector. The result is cached until the pool's classes change.
     pub(crate) fn fitting(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
         if let Some(classes) = self.answers.get(pool).and_then(|answers| answers.get(selector)) {
             return classes.clone();
@@ -410,7 +413,7 @@ impl State {
         classes
     }
 
-    /// Adds a waiter for so many workers.
+    /// Adds a waiter that wants `count` workers.
     pub(crate) fn add_waiter(&mut self, waiter: Waiter, count: u32) {
         self.index.add_waiter(&waiter, count);
         if count > 1 {
@@ -432,12 +435,12 @@ impl State {
         waiter
     }
 
-    /// The slot of a numbered request's client.
+    /// Returns the slot of a numbered request's client, if the client is known.
     pub(crate) fn client_of(&self, id: &RequestId) -> Option<u32> {
         if let RequestId::Numbered { client, .. } = id { self.clients.find(client) } else { None }
     }
 
-    /// Remembers the outcome of a request.
+    /// Records or replaces the outcome of a request.
     pub(crate) fn put_outcome(&mut self, id: &RequestId, row: OutcomeRow) {
         if self.outcome(id).is_some() {
             self.change_outcome(id, |old| *old = row);
@@ -449,13 +452,13 @@ impl State {
                 client.rows += 1;
                 client.outlive(row.lives_until);
             });
-            // All requests of a client share its name.
+            // Share one allocation of the client ID among all its requests.
             *client = self.clients.known(client).expect("it was changed a moment ago").clone();
         }
         self.outcomes.add(self.client_of(&id), id, row, self.log_time());
     }
 
-    /// Changes what is remembered of a request, if anything is.
+    /// Applies `change` to a request's recorded outcome, if it has one.
     pub(crate) fn change_outcome(&mut self, id: &RequestId, change: impl FnOnce(&mut OutcomeRow)) {
         let (client, now) = (self.client_of(id), self.log_time());
         let Some((before, after)) = self.outcomes.change(client, id, now, change) else { return };
@@ -474,7 +477,7 @@ impl State {
         }
     }
 
-    /// Forgets the requests of a client below a number.
+    /// Deletes the outcomes of a client's requests below `seq`.
     pub(crate) fn remove_outcomes_below(&mut self, id: &ClientId, seq: u64) {
         let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below(client, seq));
         if removed > 0 {
@@ -512,7 +515,7 @@ impl State {
         self.rebuild_share_index(&id);
     }
 
-    /// Marks a pool as deleted: it is emptied from now on.
+    /// Marks a pool as deleted, after which it is emptied in batches.
     pub(crate) fn close_pool(&mut self, id: &PoolId, actor: Arc<str>) {
         self.set_grants_pending(id, false);
         self.pools.edit(id).expect("the caller has found the pool").closed = Some(actor);
@@ -536,7 +539,7 @@ impl State {
         pool
     }
 
-    /// Sets a pool's breaker for one of its probes or steps.
+    /// Sets the circuit breaker of one of a pool's probes or steps.
     pub(crate) fn set_breaker(&mut self, id: &PoolId, culprit: Culprit, breaker: Breaker) {
         let now = self.log_time();
         if let Culprit::Probe(probe) = &culprit {
@@ -549,7 +552,8 @@ impl State {
         }
         let breakers = &mut self.pools.edit(id).expect("the caller has found the pool").breakers;
         breakers.insert(culprit, breaker);
-        // What no count can reach any more is forgotten.
+        // Drop closed breakers that were reset before the longest possible window, since they no longer affect any
+        // count.
         breakers.retain(|_, row| row.open_since.is_some() || row.counts_from + bounds::BREAKER_WINDOW_MAX >= now);
     }
 

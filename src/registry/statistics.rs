@@ -1,9 +1,9 @@
-//! Counters of a pool: what the four figures are made of (return success, health, return latency, reuse).
+//! The counters behind a pool's four headline metrics: return success, health, return latency and reuse.
 //!
-//! A return counts here when it followed a lease; a worker that was cleaned because it joined or came back is no return
-//! of a holder.
+//! Only returns that follow a lease are counted. The cleaning of a worker that joined or reconnected is not.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * Counters only grow.
 
 use std::collections::BTreeMap;
@@ -14,52 +14,53 @@ use crate::event::ReturnResult;
 use crate::time::Millis;
 use crate::worker::Verdict;
 
-/// Upper bounds of the duration buckets in milliseconds; one further bucket has none.
+/// The upper bounds of the duration histogram's buckets, in milliseconds. One additional bucket is unbounded.
 pub const BUCKETS_MS: [u64; 26] = [
     1, 2, 5, 10, 20, 35, 50, 75, 100, 150, 200, 300, 500, 750, 1_000, 1_500, 2_000, 3_000, 5_000, 10_000, 20_000,
     30_000, 60_000, 120_000, 300_000, 600_000,
 ];
 
-/// Counters of one pool.
+/// The cumulative counters of one pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Statistics {
-    /// Leases granted.
+    /// The number of leases granted.
     pub leases: u64,
-    /// Of them, by a worker that had served before.
+    /// The number of leases granted on a worker that had been leased before.
     pub leases_reused: u64,
-    /// Returns that began.
+    /// The number of returns that have begun.
     pub returns_begun: u64,
-    /// Returns that ended with an accepted receipt.
+    /// The number of returns that ended with an accepted receipt.
     pub returns_succeeded: u64,
-    /// Returns that ended in Maintenance or Lost.
+    /// The number of returns that ended in Maintenance or Lost.
     pub returns_failed: u64,
-    /// The failed ones by reason: a reason of Maintenance without its details, or `Lost`.
+    /// The number of failed returns by reason, which is a maintenance reason without its details, or `Lost`.
     pub returns_failed_by_reason: BTreeMap<String, u64>,
-    /// Receipts judged clean and healthy, or stopped where only that was asked.
+    /// The number of receipts that were clean and healthy, or that completed a stop-only run.
     pub receipts_accepted: u64,
-    /// Receipts with a failed step or a missing observation.
+    /// The number of receipts with a failed step or a missing observation.
     pub receipts_unclean: u64,
-    /// Receipts with a bad measure or probe.
+    /// The number of receipts with a failed measurement or probe.
     pub receipts_unhealthy: u64,
-    /// Durations of ended returns.
+    /// The durations of the ended returns.
     pub took: Durations,
 }
 
-/// Durations, counted by bucket.
+/// A histogram of durations.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Durations {
-    /// How many.
+    /// The number of durations recorded.
     pub count: u64,
-    /// Their sum.
+    /// The sum of all durations.
     pub sum: Millis,
-    /// The longest.
+    /// The longest duration.
     pub max: Millis,
-    /// How many fell into each bucket of [`BUCKETS_MS`], and into the last, unbounded one; empty before the first.
+    /// The count in each bucket of [`BUCKETS_MS`] and in the final unbounded bucket. Empty until a duration is
+    /// recorded.
     pub buckets: Vec<u64>,
 }
 
 impl Durations {
-    /// Counts one.
+    /// Records one duration.
     pub fn count(&mut self, took: Millis) {
         self.buckets.resize(BUCKETS_MS.len() + 1, 0);
         let bucket = BUCKETS_MS.partition_point(|bound| *bound < took.0);
@@ -69,8 +70,8 @@ impl Durations {
         self.max = self.max.max(took);
     }
 
-    /// The upper bound of the bucket in which this share of all durations ends, at most the longest one; `None`
-    /// without any.
+    /// Estimates the quantile `share`, given in permille, as the upper bound of its bucket, capped at the longest
+    /// duration. Returns `None` if the histogram is empty.
     pub fn permille(&self, share: u64) -> Option<Millis> {
         let wanted = (self.count * share).div_ceil(1_000).max(1);
         let mut seen = 0;
@@ -84,12 +85,12 @@ impl Durations {
 }
 
 impl Statistics {
-    /// Returns that have begun and not ended.
+    /// Returns the number of returns that have begun and not ended.
     pub fn returns_open(&self) -> u64 {
         self.returns_begun - self.returns_succeeded - self.returns_failed
     }
 
-    /// Counts a judged receipt.
+    /// Counts a receipt under its verdict.
     pub(crate) fn receipt(&mut self, verdict: &Verdict) {
         match verdict {
             Verdict::Clean | Verdict::Stopped => self.receipts_accepted += 1,
@@ -104,7 +105,7 @@ impl Statistics {
         self.took.count(took);
         let failure = match result {
             ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => None,
-            // Without its details, so that the number of counters is bounded.
+            // Strip the details, so that the number of counters stays bounded.
             ReturnResult::Failed(reason) => reason.to_string().split('(').next().map(str::to_owned),
             ReturnResult::Lost => Some("Lost".to_owned()),
         };

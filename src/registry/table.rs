@@ -1,14 +1,16 @@
-//! A hot table: rows that are found by the hash of their key, and mostly listed in the order of their keys.
+//! An in-memory table whose rows are looked up by hash and iterated in key order.
 //!
 //! ```text
 //!   key ──hash──> places ──> slots[at] <── order <── range
 //! ```
-//! Keys are text, and a search by order reads some thirty of them from as many places in memory. So it is done only where a
-//! row comes or goes, and a command finds the rows that it is about by hash.
 //!
-//! Invariants
-//! * `places` and `order` name each row's slot, and no other.
-//! * Hashes of keys decide nothing: they differ from process to process.
+//! Keys are strings, and a search in the ordered map reads about thirty of them from scattered memory. That search is
+//! therefore done only when a row is added or removed, while commands find their rows by hash.
+//!
+//! # Invariants
+//!
+//! * `places` and `order` refer to exactly the occupied slots.
+//! * Key hashes differ between processes, so no decision may depend on them.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hash};
@@ -25,33 +27,33 @@ use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Waite
 use crate::row::{Key, Table as Tag};
 use crate::slots::{Slot, Slots};
 
-/// Hash of a row; zero stands for "no row".
+/// The hash of a row for the digest. Zero means that there is no row.
 pub(crate) type RowHash = u128;
 
-/// A key that knows its bytes.
+/// A table key that can be encoded for durable storage.
 pub(crate) trait RowKey: Ord + Hash + Clone {
-    /// Writes the row's key in the durable copy, after the table's tag.
+    /// Appends this key's parts to a storage key that already has the table's tag.
     fn write<'a>(&self, key: Key<'a>) -> Key<'a>;
 }
 
-/// Where a row lies. Its key's hash stands beside it, so that a table that grows need not look at any key.
+/// A hash table entry that points to a row's slot. It caches the key's hash, so that growing the table reads no keys.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     hash: u32,
     at: u32,
 }
 
-/// Rows of one kind, in no order.
+/// The rows of one table, with lookup by key but no ordering.
 #[derive(Debug, Clone)]
 pub(crate) struct Rows<K, V> {
     slots: Slots<K, V>,
     places: HashTable<Place>,
     hasher: DefaultHashBuilder,
-    /// The slot of the row that was changed last.
+    /// The slot of the most recently changed row, which lookups try first.
     last: u32,
 }
 
-/// Rows of one kind, in the order of their keys.
+/// The rows of one table, with lookup by key and iteration in key order.
 #[derive(Debug, Clone)]
 pub(crate) struct Table<K, V> {
     rows: Rows<K, V>,
@@ -59,7 +61,7 @@ pub(crate) struct Table<K, V> {
 }
 
 impl Place {
-    /// The hash as the table of places wants it, which looks at both ends of 64 bits.
+    /// Widens a hash to 64 bits by repeating it, because `HashTable` uses both the high and the low bits.
     fn wide(hash: u32) -> u64 {
         u64::from(hash) << 32 | u64::from(hash)
     }
@@ -80,7 +82,7 @@ impl<K, V> DerefMut for Table<K, V> {
 }
 
 impl<K: RowKey, V: Serialize> Table<K, V> {
-    /// What one row takes here, but for what it points to and the spare room of the collections.
+    /// The memory used by one row, excluding its heap allocations and the spare capacity of the collections.
     #[cfg(test)]
     pub(crate) const ROW_BYTES: usize = size_of::<Slot<K, V>>() + size_of::<Place>() + size_of::<(K, u32)>();
 
@@ -96,7 +98,7 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
         self.order.range(range).map(|(key, at)| (key, self.value(*at)))
     }
 
-    /// The same with their slots.
+    /// Returns all rows in key order, each with its slot.
     pub(crate) fn iter_slots(&self) -> impl Iterator<Item = (u32, &K, &V)> {
         self.order.iter().map(|(key, at)| (*at, key, self.value(*at)))
     }
@@ -105,7 +107,7 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
         &self.slots.get(at).expect("only slots with a row are named").value
     }
 
-    /// Puts a row, whether there was one or not.
+    /// Inserts or replaces a row.
     pub(crate) fn put(&mut self, key: K, value: V) {
         if let Some(old) = self.rows.edit(&key) {
             *old = value;
@@ -114,13 +116,13 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
         self.order.insert(key.clone(), self.rows.add(key, value));
     }
 
-    /// Orders the rows that were taken in, all at once: they come nearly in order, and to search the place of each would take
-    /// longer than to read it.
+    /// Builds the key order after loading. The rows arrive nearly sorted, so a bulk build is much faster than inserting
+    /// each.
     pub(crate) fn loaded(&mut self) {
         self.order = self.rows.slots.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
     }
 
-    /// Removes a row.
+    /// Removes and returns a row.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let value = self.rows.remove(key)?;
         self.order.remove(key);
@@ -137,14 +139,15 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         (self.hasher.hash_one(key) >> 32) as u32
     }
 
-    /// The slot of a key's row.
+    /// Returns the slot of the row with this key.
     #[inline]
     pub(crate) fn find(&self, key: &K) -> Option<u32> {
-        // A command asks for the row that it changes again and again; and there is but one group, and often one pool.
+        // Try the last changed row first. A command looks up the same row repeatedly, and many tables have only one
+        // row.
         if self.newest(key).is_some() { Some(self.last) } else { self.search(key) }
     }
 
-    /// The row that was changed last, if it has this key.
+    /// Returns the most recently changed row if it has this key.
     #[inline]
     fn newest(&self, key: &K) -> Option<&Slot<K, V>> {
         self.slots.get(self.last).filter(|slot| slot.key == *key)
@@ -162,12 +165,12 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         slot.map(|slot| &slot.value)
     }
 
-    /// The key as its row has it, to share its text.
+    /// Returns the table's own copy of `key`, so that the caller can share its strings.
     pub(crate) fn known(&self, key: &K) -> Option<&K> {
         self.slots.get(self.find(key)?).map(|slot| &slot.key)
     }
 
-    /// The same, of a row that will be asked for again and again.
+    /// Returns the table's own copy of `key`, and makes further lookups of that row fast.
     pub(crate) fn turn_to(&mut self, key: &K) -> Option<&K> {
         self.last = self.find(key)?;
         self.slots.get(self.last).map(|slot| &slot.key)
@@ -177,24 +180,24 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.places.len()
     }
 
-    /// The row, to be changed.
+    /// Returns a row for modification, and marks it as changed.
     pub(crate) fn edit(&mut self, key: &K) -> Option<&mut V> {
         self.last = self.find(key)?;
         self.slots.edit(self.last)
     }
 
-    /// The same with its slot.
+    /// Returns a row for modification together with its slot.
     pub(crate) fn edit_slot(&mut self, key: &K) -> Option<(u32, &mut V)> {
         self.last = self.find(key)?;
         Some((self.last, self.slots.edit(self.last)?))
     }
 
-    /// The key of the row in a slot, if it has one.
+    /// Returns the key of the row in a slot, or `None` if the slot is empty.
     pub(crate) fn key_in(&self, slot: u32) -> Option<&K> {
         self.slots.get(slot).map(|slot| &slot.key)
     }
 
-    /// Puts a row that was not there; its slot.
+    /// Adds a row with a new key and returns its slot.
     fn add(&mut self, key: K, value: V) -> u32 {
         let hash = self.hash(&key);
         let at = self.slots.add(key, value);
@@ -206,8 +209,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.places.insert_unique(Place::wide(hash), Place { hash, at }, |place| Place::wide(place.hash));
     }
 
-    /// Takes in a row of the durable copy, whose bytes have this hash: so it is not encoded again. Returns the movement of the
-    /// digest. It can be found at once, and is listed after [`Table::loaded`].
+    /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up
+    /// immediately, but is iterated only after [`Table::loaded`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
         let (place, before) = (self.hash(&key), self.find(&key));
         let (at, moved) = self.slots.load(before, key, value, hash);
@@ -217,7 +220,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         moved
     }
 
-    /// Removes a row.
+    /// Removes and returns a row.
     fn remove(&mut self, key: &K) -> Option<V> {
         let at = self.find(key)?;
         let place = self.places.find_entry(Place::wide(self.hash(key)), |place| place.at == at);
@@ -225,36 +228,37 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.remove(at)
     }
 
-    /// See [`Slots::settle`].
+    /// Hashes the changed rows and returns the change in the digest. See [`Slots::settle`].
     pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
         self.slots.settle(buffer)
     }
 
-    /// See [`Slots::write`].
+    /// Writes the changed rows. See [`Slots::write`].
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
         self.slots.write(to)
     }
 
-    /// See [`Slots::changes_count`].
+    /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].
     pub(crate) fn changes_count(&self) -> usize {
         self.slots.changes_count()
     }
 
-    /// See [`Slots::pending_digest_delta`].
+    /// Returns the change in the digest that settling would make. See [`Slots::pending_digest_delta`].
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         self.slots.pending_digest_delta()
     }
 
-    /// The sum of all rows' hashes, computed anew.
+    /// Recomputes the sum of all row hashes from scratch.
     pub(crate) fn sum(&self) -> u128 {
         self.slots.sum()
     }
 }
 
-/// The hash of a row. It shows defects and damage. It need not withstand a search for two rows with one hash, which would gain
-/// nothing. Each change of a row costs one, and a start one for every row.
+/// Hashes a row for the digest. The hash only has to detect bugs and corruption, since a deliberate collision would
+/// gain nothing. It must be fast, because it runs for every changed row and for every row at startup.
 pub(crate) fn row_hash(key: &[u8], value: &[u8]) -> RowHash {
-    // By the seed a value counts differently under each key: else the digest would not tell when two rows change places.
+    // Seeding with the key makes a value hash differently under each key, so that swapping two values changes the
+    // digest.
     xxh3_128_with_seed(value, xxh3_64(key))
 }
 
@@ -333,7 +337,7 @@ impl RowKey for RequestId {
     }
 }
 
-/// Reads a key's parts back, in the order in which [`Key`] wrote them.
+/// Decodes the parts of a row key in the order in which [`Key`] wrote them.
 pub(crate) struct KeyParts<'a>(pub(crate) &'a [u8]);
 
 impl KeyParts<'_> {

@@ -1,9 +1,7 @@
 //! Log time and durations, in whole milliseconds.
 //!
-//! Log time is a register of the state that only entries move. It is not wall time: it stands still in elections, without
-//! a quorum and while replicas disagree, and never runs faster than real time. Here time is data.
-//!
-//! Never here: reading a clock.
+//! Log time is a value in the state that only log entries advance; the registry never reads a clock. Unlike wall-clock
+//! time, it pauses during elections, without a quorum and while replicas disagree. It never runs faster than real time.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -12,29 +10,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
 
-/// A point of log time: milliseconds since the cluster was bootstrapped.
+/// A point in log time, in milliseconds since the cluster was bootstrapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
-/// When something happened: the point in the log, and the times that go with it.
+/// The log entry at which something happened, with its log time and wall-clock time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Moment {
-    /// Log time.
+    /// The log time of the entry.
     pub at: LogTime,
-    /// The leader's wall clock, for people.
+    /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
-    /// The entry.
+    /// The revision of the entry.
     pub revision: Revision,
-    /// The term of the entry.
+    /// The Raft term of the entry.
     pub term: u64,
 }
 
-/// A moment without its entry.
+/// A log time and the corresponding wall-clock time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Log time.
+    /// The log time.
     pub at: LogTime,
-    /// The leader's wall clock, for people.
+    /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
 }
 
@@ -42,17 +40,18 @@ pub struct Stamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Millis(pub u64);
 
-/// How far the wall clock may differ from log time to be believed for a duration: log time moves in ticks of 100 ms.
+/// The maximum difference between a wall-clock duration and its log-time duration for the former to be trusted. Log
+/// time advances in ticks of 100 ms.
 const WALL_TRUST: Millis = Millis(200);
 
 impl Moment {
-    /// The moment without its entry.
+    /// Returns the moment's times without its revision and term.
     pub const fn stamp(self) -> Stamp {
         Stamp { at: self.at, wall_ms: self.wall_ms }
     }
 
-    /// The duration since `earlier`, for people and statistics, never for decisions: log time moves in ticks, so where
-    /// one leader stamped both and its wall clock agrees with log time, the wall clock gives the milliseconds.
+    /// Returns the duration since `earlier`, for display and statistics but never for decisions. Log time advances in
+    /// ticks, so the more precise wall clock is used if one leader stamped both moments and the two clocks agree.
     pub fn since(self, earlier: Self) -> Millis {
         let log = self.at.since(earlier.at);
         match self.wall_ms.checked_sub(earlier.wall_ms) {
@@ -63,32 +62,32 @@ impl Moment {
 }
 
 impl LogTime {
-    /// The end of time: the deadline of what has none.
+    /// The latest possible time, which stands for "no deadline".
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The duration since `earlier`; zero where `earlier` is later.
+    /// Returns the duration since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
     }
 }
 
 impl Millis {
-    /// The sum of two durations.
+    /// Returns the sum of two durations, saturating on overflow.
     pub const fn plus(self, other: Self) -> Self {
         Self(self.0.saturating_add(other.0))
     }
 
-    /// Whole seconds.
+    /// Creates a duration from whole seconds.
     pub const fn secs(seconds: u64) -> Self {
         Self(seconds * 1_000)
     }
 
-    /// Whole minutes.
+    /// Creates a duration from whole minutes.
     pub const fn mins(minutes: u64) -> Self {
         Self::secs(minutes * 60)
     }
 
-    /// Whole hours.
+    /// Creates a duration from whole hours.
     pub const fn hours(hours: u64) -> Self {
         Self::mins(hours * 60)
     }

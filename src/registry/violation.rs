@@ -1,19 +1,20 @@
-//! Bad values of fields, in a command or in a pool's settings: all are collected, so that one answer names every mistake.
+//! Validation errors for commands and pool settings. They are collected so that one response can report every invalid
+//! field.
 
 use serde::{Deserialize, Serialize};
 
 use crate::time::Millis;
 
-/// One field with a bad value.
+/// A validation error for one field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
-    /// Path of the field, for example `lease.ttl`.
+    /// The path of the field, for example `lease.ttl`.
     pub field: String,
-    /// What is wrong with it.
+    /// A description of the problem, such as `must not be empty`.
     pub why: String,
 }
 
-/// Collects violations.
+/// A collector of validation errors.
 #[derive(Default)]
 pub(crate) struct Violations(pub(crate) Vec<Violation>);
 
@@ -22,7 +23,8 @@ impl Violations {
         self.0.push(Violation { field: field.into(), why: why.into() });
     }
 
-    /// An id must not be empty, not too long, and hold no zero byte: keys end their parts with one.
+    /// Checks that a name is not empty, has at most `max` bytes and contains no zero byte, which separates the parts of
+    /// row keys.
     pub(crate) fn name(&mut self, field: &str, name: &str, most: usize) {
         if name.is_empty() || name.len() > most || name.as_bytes().contains(&0) {
             self.add(field, format!("must have 1 to {most} bytes and no zero byte"));

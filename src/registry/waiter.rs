@@ -1,10 +1,11 @@
-//! A waiter: an acquire that found no free worker.
+//! Waiters, which are acquires that are queued because no worker was free.
 //!
-//! Its rank fixes its place once and for all: priority is worth a constant head start, so that waiting raises a waiter
-//! as slowly as time passes, no waiter starves, and the order never has to be made anew.
+//! A waiter's rank is fixed when it is queued. Each priority point is worth a constant head start in time, so waiting
+//! raises a waiter's effective priority, no waiter starves, and the queue never needs sorting again.
 //!
-//! Invariants
-//! * Within a priority the order is first come, first served.
+//! # Invariants
+//!
+//! * Waiters of equal priority are served in order of arrival.
 
 use std::sync::Arc;
 
@@ -16,53 +17,54 @@ use crate::pool::bounds::PRIORITY_MAX;
 use crate::selector::{Labels, Selector};
 use crate::time::{LogTime, Millis};
 
-/// What a waiter waits for. Name first: the queues for one worker are one range.
+/// The worker name, if any, and the selector that a waiter asks for. The name comes first so that the queues for one
+/// worker form a contiguous range.
 pub type WaitKey = (Option<Arc<str>>, Arc<Selector>);
 
-/// What the waiters of a queue wait for, and how many workers each of them wants.
+/// The key of a wait queue: what its waiters ask for, and how many workers each wants.
 pub(crate) type QueueKey = (WaitKey, u32);
 
-/// Where a waiter stands: its rank, then its id. Lower goes first.
+/// A waiter's position in the queue, as its rank and ID. Lower positions are served first.
 pub type Place = (u64, WaiterId);
 
-/// One waiter.
+/// An acquire that is waiting for a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiter {
-    /// Its id.
+    /// The waiter's ID.
     pub id: WaiterId,
-    /// Its pool.
+    /// The pool in which it waits.
     pub pool: PoolId,
-    /// What it waits for.
+    /// The worker name and selector that the acquire asks for.
     pub key: WaitKey,
-    /// The holder's work.
+    /// The job that will use the worker.
     pub job: JobId,
-    /// Labels of the job.
+    /// The labels of the job.
     pub job_labels: Arc<Labels>,
-    /// Who asked.
+    /// The name of the client that will hold the lease.
     pub holder: Arc<str>,
-    /// SHA-256 of the lease secret.
+    /// The SHA-256 hash of the lease secret.
     pub secret: SecretHash,
-    /// What a renewal will grant.
+    /// The time to live that renewals of the lease will grant.
     pub ttl: Millis,
-    /// Lower goes first; ties by id.
+    /// The waiter's rank in the queue. Lower ranks are served first, and ties go to the lower ID.
     pub rank: u64,
-    /// When it began to wait.
+    /// The time at which the acquire was queued.
     pub queued_at: LogTime,
-    /// When it ends unless granted.
+    /// The time at which the waiter expires unless it is granted a worker.
     pub expires_at: LogTime,
-    /// The request that it answers, if it had an id.
+    /// The acquire's request ID, if it has one.
     pub request: Option<RequestId>,
 }
 
 impl Waiter {
-    /// The priority with which it began to wait.
+    /// Returns the priority with which the waiter was queued.
     pub fn priority(&self) -> u32 {
         let behind = self.rank.saturating_sub(self.queued_at.0) / PRIORITY_RISE_EVERY.0;
         PRIORITY_MAX.saturating_sub(u32::try_from(behind).unwrap_or(u32::MAX))
     }
 }
 
-/// The place of a waiter of this priority that begins to wait now.
+/// Returns the rank of a waiter with this arrival time and priority.
 pub fn rank(queued_at: LogTime, priority: u32) -> u64 {
     let behind = u64::from(PRIORITY_MAX.saturating_sub(priority));
     queued_at.0.saturating_add(behind * PRIORITY_RISE_EVERY.0)

@@ -1,12 +1,13 @@
-//! Cache affinity: whose caches a job gets, and which workers have had them lately.
+//! Cache affinity: determines which cache a job uses, and tracks the workers that recently had it.
 //!
-//! A cache belongs to a team and a job key. In a pool with `choice = "warm"` each worker remembers the last few that it served, and an
-//! acquire takes a free one that remembers its own. That is a guess at what the agent still keeps: a wrong one costs a cold build.
+//! A cache belongs to a team and a job key. In a pool with `choice = "warm"`, the registry tracks the last few caches
+//! that each worker served, and an acquire prefers a free worker that had its cache. The agents store the caches, so
+//! this is only a guess at what they still have. A wrong guess costs one cold build.
 //!
-//! Invariants
-//! * A worker's memory changes only while it is leased, so the index lists each free worker under all that it remembers.
+//! # Invariants
 //!
-//! Never here: the caches themselves; agents keep them.
+//! * A worker's list of caches changes only while it is leased, so the index lists each free worker under all its
+//!   caches.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,25 +21,26 @@ use crate::selector::Labels;
 use crate::state::State;
 use crate::worker::Offer;
 
-/// The label of a job that names its team. Where the job has an account, a replica sets it.
+/// The job label that names the job's team. The replica sets it if the caller has an account.
 pub const TEAM_LABEL: &str = "team";
 
-/// What the event of a grant says where the worker has had the job's caches lately.
+/// The reason given in a grant's event if the worker recently had the job's cache.
 pub const WARM: &str = "warm";
 
-/// Whose caches a job gets: `KEY`, or `TEAM/KEY`. None for a job without a key. Neither part has a `/`.
+/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no key. Neither part contains a
+/// `/`.
 pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
     let key = spec.faults.key_of(job_labels)?;
     let team = job_labels.get(TEAM_LABEL).filter(|team| !team.is_empty());
     Some(team.map_or_else(|| key.to_string(), |team| format!("{team}/{key}")))
 }
 
-/// The hash of such a name: rows of a million workers need no more.
+/// The hash of a cache name, which keeps the rows of a million workers small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct CacheId(u64);
 
 impl CacheId {
-    /// Of a job in a pool that chooses by it.
+    /// Returns the ID of a job's cache, or `None` if it has none or the pool does not choose workers by cache.
     pub(crate) fn of(spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
         if spec.placement.policy != crate::pool::Policy::Warm {
             return None;
@@ -47,16 +49,16 @@ impl CacheId {
     }
 }
 
-/// The free workers of a pool by the caches that they have had, in the order of the choice.
+/// The free workers of a pool by the caches that they recently had, in the order in which they are chosen.
 pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
 
 impl State {
-    /// Whether a worker remembers these caches.
+    /// Returns `true` if the worker recently had this cache.
     pub(crate) fn has_had(&self, id: &WorkerId, cache: CacheId) -> bool {
         self.warm.get(id).is_some_and(|caches| caches.contains(&cache))
     }
 
-    /// Has a worker that was just leased remember its job's caches.
+    /// Records that a newly leased worker has its job's cache.
     pub(crate) fn remember_cache(&mut self, id: &WorkerId, cache: CacheId) {
         let known = self.warm.get(id).map_or(&[][..], Vec::as_slice);
         if known.first() != Some(&cache) {
@@ -66,9 +68,9 @@ impl State {
         }
     }
 
-    /// Moves the index where a worker becomes free, or is free no more.
+    /// Updates the cache index when a worker becomes free or stops being free.
     pub(crate) fn move_warm(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
-        // Most clusters have no such pool.
+        // Most clusters have no pool that chooses workers by cache.
         if before == after || self.warm.len() == 0 {
             return;
         }
@@ -81,7 +83,7 @@ impl State {
         }
     }
 
-    /// The first of the free workers that have had a cache.
+    /// Returns the first few free workers that recently had this cache.
     pub(crate) fn warm_for(&self, pool: &PoolId, cache: CacheId) -> impl Iterator<Item = WorkerId> {
         let first = (cache, Offer { policy_changes: 0, rank: 0 }, Arc::from(""));
         let index = self.index.pools.get(pool).into_iter().flat_map(move |index| index.warm.range(first.clone()..));

@@ -1,18 +1,17 @@
-//! A worker: its seven states and the one table of legal transitions; below it its row and what the row is made of.
+//! The seven worker states and the table of legal transitions between them. The submodules define the worker's row.
 //!
 //! ```text
 //!   register ─┐   resume ─┐   reconnect ─┐
 //!             v           v              v
 //!         Cleaning ──clean and healthy──> Ready ──admit──> Available ──acquire──> Busy ──ended──> Cleaning
-//!            └──attempts spent or unhealthy──> Maintenance ──retry, resume──> Cleaning
+//!            └──no attempts left or unhealthy──> Maintenance ──retry, resume──> Cleaning
 //!   Cleaning, Ready, Available ──silence──> Lost ──reconnect──> Cleaning        any but Busy ──retire──> Retired
 //! ```
 //!
-//! Invariants
-//! * Every change of state goes through [`next`]; what it does not list never happens.
-//! * Only `Admit` leads to Available, only from Ready, and only `Pass` leads to Ready from Cleaning.
+//! # Invariants
 //!
-//! Never here: who may ask for a step, and what it costs; that is `apply`.
+//! * Every change of state goes through [`next`], so a transition that it does not list never happens.
+//! * Available is reached only by `Admit` from Ready, and Cleaning leads to Ready only by `Pass`.
 
 mod operation;
 mod rare;
@@ -29,76 +28,77 @@ pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};
 pub use row::{EndedLease, Maintenance, Offer, Worker, WorkerState};
 pub use run::{Cleaning, ClosedRun, RunStage, StopOnly, Verdict};
 
-/// The seven states without their data.
+/// The state of a worker, without the data that belongs to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StateKind {
-    /// The agent cleans it and reports.
+    /// The agent is cleaning and checking the worker.
     Cleaning,
-    /// Clean and healthy; the coordinator admits it, unless it is cordoned.
+    /// The worker is clean and healthy. The coordinator admits it unless it is cordoned.
     Ready,
-    /// Free.
+    /// The worker is free to be leased.
     Available,
-    /// Leased; the holder renews or returns it.
+    /// The worker is leased to a job.
     Busy,
-    /// Out of use until it is retried or an operator resumes it.
+    /// The worker is out of service until it is retried or an operator resumes it.
     Maintenance,
-    /// Its agent is silent; a new session brings it back.
+    /// The worker's agent is silent. A new session brings the worker back.
     Lost,
-    /// Out of use for ever.
+    /// The worker is permanently out of service.
     Retired,
 }
 
-/// What may be done to a worker; with the state before it decides the state after.
+/// A transition of a worker. The step and the current state determine the next state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// Its agent registers it again: Retired(Lost), or Lost and released to another agent.
+    /// An agent registers a worker that was retired as lost, or that was released from another agent.
     Register,
     /// A lease begins.
     Acquire,
-    /// The lease ends: returned, expired, drained or revoked.
+    /// The lease ends because it was returned, expired, drained or revoked.
     EndLease,
-    /// A clean and healthy receipt.
+    /// The agent reports the worker as clean and healthy.
     Pass,
-    /// A run was late or failed and attempts are left: a new run.
+    /// A cleaning run failed or timed out, and a new attempt begins.
     Rerun,
-    /// Its agent's new session, or an operator's order, replaces the open run by a new one of the same attempt.
+    /// A new session or an operator action replaces the open run with another of the same attempt.
     Replace,
-    /// Attempts are spent, or the worker is unhealthy, declared broken or held.
+    /// Cleaning ends in Maintenance, because no attempts remain or the worker is unhealthy, declared broken or held.
     Fail,
-    /// Clean, but a limit of reuse is reached.
+    /// The worker is clean but is retired because it may not be reused.
     Spend,
-    /// The coordinator offers it.
+    /// The coordinator makes the worker Available.
     Admit,
-    /// A cordon takes it out of the offer.
+    /// A cordon moves an Available worker back to Ready.
     Withhold,
-    /// It must be cleaned and checked anew: stale receipt, idle check, shared residue, reboot.
+    /// The worker must be cleaned and checked again because of a stale receipt, an idle check, shared residue or a
+    /// reboot.
     Recheck,
-    /// Its agent's session ended.
+    /// The session of the worker's agent ended.
     Silence,
-    /// Its agent opened a new session.
+    /// The worker's agent opened a new session.
     Reconnect,
-    /// It is retried out of Maintenance.
+    /// The worker is retried out of Maintenance.
     Retry,
-    /// An operator sends it back.
+    /// An operator brings the worker back from Maintenance.
     Resume,
-    /// An operator puts it in maintenance.
+    /// An operator moves the worker to Maintenance.
     Maintain,
-    /// An operator retires it.
+    /// An operator retires the worker.
     Retire,
-    /// Its agent did not come back within `lost.retention`.
+    /// The worker's agent did not reconnect within `retention.lost`.
     GiveUp,
 }
 
 impl StateKind {
-    /// All states in the order of a worker's life.
+    /// All states, in the order of a worker's lifecycle.
     pub const ALL: [Self; 7] =
         [Self::Cleaning, Self::Ready, Self::Available, Self::Busy, Self::Maintenance, Self::Lost, Self::Retired];
-    /// The state in which a newly registered worker starts: there is one door.
+    /// The state of a newly registered worker. Every worker is cleaned before it is offered.
     pub const BORN: Self = Self::Cleaning;
 }
 
 impl Step {
-    /// All steps.
+    /// All steps of the transition table.
     pub const ALL: [Self; 18] = [
         Self::Register,
         Self::Acquire,
@@ -121,7 +121,7 @@ impl Step {
     ];
 }
 
-/// The transition table: where `step` leads from `from`, or `None` where it is not legal.
+/// Returns the state that `step` leads to from `from`, or `None` if the transition is illegal.
 pub const fn next(from: StateKind, step: Step) -> Option<StateKind> {
     use StateKind::{Available, Busy, Cleaning, Lost, Maintenance, Ready, Retired};
     match (from, step) {

@@ -1,5 +1,7 @@
-//! A group on which single commands are tried; `check()` is asserted after each. The scripts of `testscripts` tell
-//! whole stories; here are the bounds and corners that a script could not reach or would hide.
+//! The fixture for unit tests of `apply`, which runs single commands and asserts `check()` after each.
+//!
+//! The golden scripts in `testscripts` cover whole scenarios. These tests cover the limits and edge cases that a script
+//! cannot reach or would obscure.
 
 mod accounts;
 mod bounds;
@@ -36,23 +38,23 @@ use crate::state::State;
 use crate::time::{LogTime, Millis};
 use crate::worker::{StateKind, Worker};
 
-/// A state and the time, and what happened in the last entry.
+/// A test cluster: a state, a simulated clock and the results of the last entry.
 pub(super) struct Group {
     pub(super) state: State,
     pub(super) now: u64,
     pub(super) events: Vec<Event>,
-    /// Which answers of the last entry were given before, and at which revisions.
+    /// The retries in the last entry, as a map from request position to the revision of the original response.
     pub(super) repeated: BTreeMap<u32, Revision>,
     pub(super) term: u64,
-    /// Its durable copy.
+    /// The simulated durable storage.
     rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether `check()` is asserted: it is O(rows).
+    /// Whether to assert `check()` after each entry. Large tests disable it because it takes O(rows) time.
     pub(super) checked: bool,
     incarnation: u64,
 }
 
 impl Group {
-    /// A bootstrapped group with the pool `ci`.
+    /// Creates a bootstrapped cluster with the pool `ci`.
     pub(super) fn new(spec: PoolSpec) -> Self {
         let mut group = Self::empty();
         let voters = (1..=3).map(ReplicaId).collect();
@@ -62,7 +64,7 @@ impl Group {
         group
     }
 
-    /// The same with the free workers `w1` and `w2`, which can be acquired together.
+    /// Creates a cluster with the free workers `w1` and `w2`, at a feature level that allows acquiring both at once.
     pub(super) fn with_workers() -> Self {
         let mut group = Self::new(PoolSpec::default());
         group.ok(Command::RaiseFeatureLevel { level: crate::limits::COUNT_LEVEL });
@@ -72,7 +74,7 @@ impl Group {
         group
     }
 
-    /// A group at the newest feature level with `workers` free workers, named `w0`, `w1` and so on.
+    /// Creates a cluster at the newest feature level with `workers` free workers, named `w0`, `w1` and so on.
     pub(super) fn upgraded(spec: PoolSpec, workers: usize) -> Self {
         let mut group = Self::new(PoolSpec::default());
         group.ok(Command::RaiseFeatureLevel { level: crate::limits::FEATURE_LEVEL });
@@ -105,12 +107,12 @@ impl Group {
         self.state.workers().filter(|worker| worker.state.kind() == kind).count()
     }
 
-    /// Returns the kinds of what `remuda needs` would list.
+    /// Returns the kinds of problems that `remuda needs` would list.
     pub(super) fn need_kinds(&self) -> Vec<crate::needs::NeedKind> {
         self.state.needs_of(&"ci".into()).iter().map(|need| need.kind).collect()
     }
 
-    /// A group before its first entry.
+    /// Creates a cluster that has not applied any entry.
     pub(super) fn empty() -> Self {
         Self {
             state: State::new(),
@@ -124,7 +126,7 @@ impl Group {
         }
     }
 
-    /// The state as a snapshot or a restart would load it, under another leader.
+    /// Reloads the state from storage, as after a restart or snapshot, and starts a new term.
     pub(super) fn reload(&mut self) {
         let rows = self.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into()));
         self.state = State::load(rows).expect("the rows of a state load");
@@ -161,7 +163,7 @@ impl Group {
         self.apply(vec![Request { mark: Some(mark), command }]).remove(0)
     }
 
-    /// Applies what is due until nothing is.
+    /// Applies due commands until none remain.
     pub(super) fn settle(&mut self) {
         for _ in 0..100 {
             let pending = crate::due(&self.state);
@@ -173,14 +175,14 @@ impl Group {
         panic!("there is always something due: {:?}", crate::due(&self.state));
     }
 
-    /// Log time goes on, past every grace.
+    /// Advances log time by `duration` and applies all commands that become due.
     pub(super) fn wait(&mut self, duration: Millis) {
         self.now += duration.0;
         self.ok(Command::Tick);
         self.settle();
     }
 
-    /// How agent `a` opens its next session, with these workers and labels.
+    /// Builds the request with which agent `a` opens its next session for these workers and labels.
     pub(super) fn opening(&mut self, workers: &[(&str, Labels)]) -> OpenSession {
         self.incarnation += 1;
         let presence = |(name, labels): &(&str, Labels)| WorkerPresence {
@@ -204,7 +206,7 @@ impl Group {
         }
     }
 
-    /// Opens it.
+    /// Opens a new session of agent `a` for these workers and labels.
     pub(super) fn open(&mut self, workers: &[(&str, Labels)]) -> SessionId {
         let open = self.opening(workers);
         match self.ok(Command::OpenSession(Box::new(open))) {
@@ -221,7 +223,7 @@ impl Group {
         self.row(name).state.kind()
     }
 
-    /// Reports the open run of a worker, clean as far as its plan asks.
+    /// Reports a worker's open run as clean.
     pub(super) fn report(&mut self, name: &str) -> Outcome {
         let receipt = self.receipt(name);
         self.report_with(name, receipt).expect("a clean report of the open run is accepted")
@@ -241,7 +243,7 @@ impl Group {
         receipt(&plan.steps.iter().map(|step| step.name.clone()).collect::<Vec<_>>(), cleaning.generation)
     }
 
-    /// Like [`Self::receipt`], with a passed result for every probe.
+    /// Builds a receipt like [`Self::receipt`], with a passed result for every probe.
     pub(super) fn healthy_receipt(&self, name: &str) -> Receipt {
         let passed = |probe: &Probe| CheckReceipt {
             name: probe.name.clone(),
@@ -253,7 +255,7 @@ impl Group {
         Receipt { checks: probes.iter().map(passed).collect(), ..self.receipt(name) }
     }
 
-    /// Acquires a worker: its epoch.
+    /// Acquires any free worker and returns its ID and epoch.
     pub(super) fn acquire(&mut self, job: &str) -> (WorkerId, Token) {
         match self.ok(acquire(job, Millis(0))) {
             Outcome::Granted(grant) => (grant.worker, grant.epoch),
@@ -284,7 +286,7 @@ pub(super) fn worker(name: &str) -> WorkerId {
     WorkerId::new("ci", name)
 }
 
-/// A receipt in which all of these steps were observed and everything is healthy.
+/// Builds a receipt in which all these steps succeeded and all measurements are healthy.
 fn receipt(steps: &[Arc<str>], generation: u64) -> Receipt {
     let step = |name: &Arc<str>| StepReceipt {
         name: name.clone(),
@@ -330,7 +332,7 @@ pub(super) fn acquire(job: &str, wait: Millis) -> Command {
     }))
 }
 
-/// The mark of a client library's request.
+/// Builds the mark of a numbered request from a client library.
 pub(super) fn numbered(group: &Group, seq: u64, answered_below: u64) -> RequestMark {
     RequestMark {
         id: RequestId::Numbered { client: ClientId::from("client"), seq },
@@ -338,7 +340,7 @@ pub(super) fn numbered(group: &Group, seq: u64, answered_below: u64) -> RequestM
     }
 }
 
-/// The mark of any other request.
+/// Builds the mark of a request with a string ID.
 pub(super) fn named(group: &Group, name: &str, answered_below: u64) -> RequestMark {
     RequestMark {
         id: RequestId::Named(name.into()),

@@ -1,8 +1,9 @@
-//! What operators have asked for of a worker and is still to come, since it is leased or being cleaned.
+//! Operator actions that are pending because the worker is leased or being cleaned.
 //!
-//! Invariants
-//! * A drain stands only while its worker is Busy, and under a cordon unless its job makes way;
-//!   what a drain wants next is taken back with it.
+//! # Invariants
+//!
+//! * A drain exists only while its worker is Busy, and comes with a cordon unless it is a preemption.
+//! * Cancelling a drain also cancels the move that it requested.
 
 use std::sync::Arc;
 
@@ -10,55 +11,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::LogTime;
 
-/// What an operator wants after the lease or the cleaning, instead of Ready.
+/// The state that an operator wants a worker to enter after its lease and cleaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Then {
-    /// Rest in Ready (a drain's default).
+    /// The worker stays in Ready, which is the default for a drain.
     Ready,
-    /// Go to Maintenance(Operator).
+    /// The worker goes to Maintenance with the reason `Operator`.
     Maintenance,
-    /// Go to Retired(Operator).
+    /// The worker is retired with the reason `Operator`.
     Retired,
-    /// Stop the job only, then Maintenance(Held).
+    /// The job is stopped without a cleaning, and the worker goes to Maintenance with the reason `Held`.
     Held,
 }
 
-/// Who asked for an operation, when and why.
+/// The record of who requested an operator action, when and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditInfo {
-    /// Who asked.
+    /// The name of the operator.
     pub actor: Arc<str>,
-    /// Why, in their words.
+    /// The reason that the operator gave.
     pub reason: Arc<str>,
-    /// When.
+    /// The time of the request.
     pub at: LogTime,
 }
 
-/// Cordon, deadline and what comes after.
+/// A drain in progress, which ends a worker's lease at a deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// The lease ends here; renewals never pass it. Not before what was granted to its holder, unless it is to end now.
+    /// The time at which the lease is ended, which no renewal can extend. It precedes the deadline granted to the
+    /// holder only for an immediate drain.
     pub deadline: LogTime,
-    /// By whom and why.
+    /// The actor that started the drain, and the reason.
     pub audit: AuditInfo,
 }
 
-/// Which operation a pending move belongs to.
+/// The kind of action that requested a pending move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MoveOrigin {
-    /// One of its own.
+    /// An operator requested the move directly.
     Operator,
-    /// A drain, with which it is taken back.
+    /// A drain requested the move, which is cancelled if the drain is.
     Drain,
 }
 
-/// Where a worker goes instead of Ready.
+/// An operator's request for a worker to enter another state instead of Ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMove {
-    /// The state.
+    /// The requested state.
     pub then: Then,
-    /// What it belongs to.
+    /// The kind of action that requested the move.
     pub by: MoveOrigin,
-    /// By whom and why.
+    /// The operator who requested the move, and the reason.
     pub audit: AuditInfo,
 }

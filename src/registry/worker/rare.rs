@@ -1,36 +1,37 @@
-//! What few workers have: kept together in one box, so that a free worker takes little memory.
+//! Worker fields that are rarely set. They share one optional box, so that a typical worker uses little memory.
 //!
-//! Invariants
-//! * There is a box only while something is in it.
+//! # Invariants
+//!
+//! * The box exists only while some field differs from its default.
 
 use serde::{Deserialize, Serialize};
 
 use super::{AuditInfo, Worker};
 use crate::failure_policy::FailureRecord;
 
-/// What few workers have.
+/// The fields of a worker that are rarely set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RareFields {
-    /// An operator released the row to another agent.
+    /// The operator action that released the worker to another agent, if any.
     pub released: Option<AuditInfo>,
-    /// What counts against it.
+    /// The failures recorded against the worker.
     pub failures: FailureRecord,
-    /// Something was found that its job may have left; until it was cleaned after that job.
+    /// Whether another worker found residue that this worker's job may have left. A clean receipt clears it.
     pub suspected: bool,
 }
 
 impl Worker {
-    /// The order by which another agent may have its name, if there is one.
+    /// Returns the operator action that allows another agent to register this worker, if any.
     pub fn released(&self) -> Option<&AuditInfo> {
         self.rare.as_ref()?.released.as_ref()
     }
 
-    /// Another worker of its agent found something that this one's job may have left.
+    /// Returns `true` if another worker of the same agent found residue that this worker's job may have left.
     pub fn suspected(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.suspected)
     }
 
-    /// Changes what few workers have.
+    /// Applies `change` to the rarely set fields, allocating or freeing their box as needed.
     pub(crate) fn edit_rare(&mut self, change: impl FnOnce(&mut RareFields)) {
         let mut rare = self.rare.take().unwrap_or_default();
         change(&mut rare);

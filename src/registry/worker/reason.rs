@@ -1,41 +1,41 @@
-//! Why a worker is where it is: causes of Cleaning, reasons of Maintenance and of Retired.
+//! The reasons why a worker is Cleaning, in Maintenance or Retired.
 //!
-//! They are types and not words, so that a figure, an alarm and a retry decide by them.
+//! They are enums rather than strings so that metrics, alerts and retry decisions can depend on them.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a worker is being cleaned.
+/// The reason why a worker is being cleaned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Cause {
-    /// It was registered.
+    /// The worker was registered.
     Joined,
-    /// Its holder returned it.
+    /// The holder returned the worker.
     Returned,
-    /// Its lease ran out.
+    /// The worker's lease expired.
     LeaseExpired,
-    /// A drain's deadline ended its lease.
+    /// A drain's deadline ended the worker's lease.
     Drained,
-    /// An operator ended its lease at once.
+    /// An operator ended the worker's lease immediately.
     Revoked,
-    /// Its host started again.
+    /// The worker's host rebooted.
     Rebooted,
-    /// Its receipt was too old when it would have been admitted, or is of another fresh root.
+    /// The worker's receipt was too old at admission, or was for a different fresh root.
     StaleReceipt,
-    /// It stood free for long.
+    /// The worker was idle for the pool's `idle_check` time.
     IdleCheck,
-    /// Another worker of its host left something behind that both share.
+    /// Another worker on the same host found residue that this one may share.
     SharedResidue,
-    /// It is retried out of Maintenance.
+    /// The worker is being retried out of Maintenance.
     Retry,
-    /// An operator sent it back.
+    /// An operator resumed the worker.
     Resumed,
-    /// Its agent came back.
+    /// The worker's agent reconnected.
     Reconnected,
 }
 
-/// Why a worker is in maintenance.
+/// The reason why a worker is in Maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MaintenanceReason {
     /// Free disk space is below a threshold.
@@ -53,34 +53,34 @@ pub enum MaintenanceReason {
         /// The probe's name in the plan.
         name: Arc<str>,
     },
-    /// Processes were observed after the stop.
+    /// Processes were still running after the job was stopped.
     LeftoverProcesses,
-    /// Files were observed after removal.
+    /// Files were still present after cleaning.
     LeftoverFiles,
-    /// Mounts were observed after removal.
+    /// Mounts were still present after cleaning.
     LeftoverMounts,
-    /// No report in time, attempts spent.
+    /// The last cleaning attempt was not reported in time.
     CleaningTimedOut,
-    /// A step failed or lacked its post-condition, attempts spent.
+    /// In the last cleaning attempt, a step failed or its post-condition was not observed.
     CleaningFailed {
         /// The first step that failed.
         step: Arc<str>,
     },
-    /// The holder returned it as broken, or its job said so.
+    /// The holder or its job declared the worker broken.
     DeclaredBroken,
-    /// Different jobs failed on it in a row.
+    /// Several different jobs failed on the worker in a row.
     JobsFailed,
-    /// Held for inspection.
+    /// An operator is holding the worker for inspection.
     Held,
-    /// An operator asked for it.
+    /// An operator moved the worker to Maintenance.
     Operator,
-    /// More of the swap space is used than the pool's threshold.
+    /// Swap usage is above the pool's threshold.
     SwapHigh,
-    /// The file system of the worker's folder is read-only.
+    /// The file system of the worker's directory is read-only.
     FilesystemReadOnly,
-    /// The kernel killed processes for lack of memory, more than the pool's threshold.
+    /// The number of OOM kills is above the pool's threshold.
     OomKills,
-    /// The way to the replicas takes longer than the pool's threshold.
+    /// The round-trip time to the replicas is above the pool's threshold.
     LinkSlow,
     /// The result of a probe is unknown.
     ProbeUnknown {
@@ -89,23 +89,23 @@ pub enum MaintenanceReason {
     },
 }
 
-/// What a reason of Maintenance speaks of.
+/// The category of a maintenance reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReasonClass {
     /// The host misses a threshold.
     Host,
     /// A probe did not pass.
     Probe,
-    /// The cleaning left something behind, or did not come to its end.
+    /// The cleaning left something behind or did not finish.
     Cleaning,
     /// Jobs failed on the worker, or declared it broken.
     Job,
-    /// An operator keeps it from use.
+    /// An operator is keeping the worker out of service.
     Operator,
 }
 
 impl MaintenanceReason {
-    /// What it speaks of.
+    /// Returns the category of this reason.
     pub const fn class(&self) -> ReasonClass {
         match self {
             Self::DiskLow
@@ -129,15 +129,15 @@ impl MaintenanceReason {
     }
 }
 
-/// Why a worker is retired.
+/// The reason why a worker is retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RetiredReason {
-    /// An operator asked for it.
+    /// An operator retired the worker.
     Operator,
-    /// A limit of reuse was reached.
+    /// The worker reached a reuse limit.
     Spent,
-    /// Its agent stayed away.
+    /// The worker's agent did not reconnect in time.
     Lost,
-    /// The holder returned it as not to be reused, or its job said so.
+    /// The holder or its job declared that the worker must not be reused.
     DoNotReuse,
 }

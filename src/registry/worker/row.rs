@@ -1,6 +1,6 @@
-//! One worker's row: its state with its data, and what is remembered beside it.
+//! The stored record of a worker, with its state and history.
 //!
-//! What is large or rare is boxed, so that a free worker takes little memory.
+//! Large or rarely used data is boxed, so that a free worker uses little memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,72 +16,75 @@ use crate::id::{AgentId, JobId, SecretHash, SessionId, Token, WorkerId};
 use crate::lease::{Declaration, Lease};
 use crate::time::{LogTime, Moment, Stamp};
 
-/// The data of Maintenance.
+/// The details of a worker that is in Maintenance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maintenance {
-    /// Why.
+    /// The reason why the worker is in Maintenance.
     pub reason: MaintenanceReason,
-    /// When it is retried; `None` waits for an operator.
+    /// The time of the next retry, or `None` if the worker waits for an operator.
     pub retry_at: Option<LogTime>,
-    /// Who asked, where an operator did.
+    /// The operator who requested the maintenance, if any.
     pub audit: Option<AuditInfo>,
-    /// Set while no session serves the worker: when it will be given up.
+    /// The time at which the worker is retired as lost. It is set only while the worker has no session.
     pub lost_at: Option<LogTime>,
-    /// Why it waits for an operator, though the reason may pass.
+    /// The reason why automatic retries have stopped, if they have.
     pub given_up: Option<NoRetryReason>,
 }
 
-/// A free worker's place in the choice: lower goes first, ties by id. Set when it is offered.
+/// The sort key of a free worker, set when it becomes Available. Lower keys are chosen first, and ties go to the lower
+/// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Offer {
-    /// How often the pool's policy had changed: a change needs no new order, since older offers go first.
+    /// The number of policy changes that the pool had had. Older offers sort first, so a policy change needs no
+    /// re-sorting.
     pub policy_changes: u32,
-    /// Made by the policy.
+    /// The rank that the pool's placement policy assigned.
     pub rank: u64,
 }
 
-/// A state with its data.
+/// The state of a worker, with the data that belongs to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerState {
-    /// See [`StateKind::Cleaning`].
+    /// The worker is being cleaned. See [`StateKind::Cleaning`].
     Cleaning(Box<Cleaning>),
-    /// See [`StateKind::Ready`].
+    /// The worker is clean but not yet offered. See [`StateKind::Ready`].
     Ready {
-        /// When the receipt was accepted.
+        /// The time at which the worker's receipt was accepted.
         cleaned_at: LogTime,
     },
-    /// See [`StateKind::Available`].
+    /// The worker is free to be leased. See [`StateKind::Available`].
     Available {
-        /// When the receipt was accepted.
+        /// The time at which the worker's receipt was accepted.
         cleaned_at: LogTime,
-        /// When an idle check is due, where the pool wants one.
+        /// The time of the next idle check, if the pool has idle checks.
         idle_check_at: Option<LogTime>,
-        /// Its place among the free workers of its class.
+        /// The worker's sort key among the free workers of its class.
         offer: Offer,
     },
-    /// See [`StateKind::Busy`].
+    /// The worker is leased. See [`StateKind::Busy`].
     Busy(Box<Lease>),
-    /// See [`StateKind::Maintenance`].
+    /// The worker is temporarily out of service. See [`StateKind::Maintenance`].
     Maintenance(Box<Maintenance>),
-    /// See [`StateKind::Lost`].
+    /// The worker's agent is silent. See [`StateKind::Lost`].
     Lost {
-        /// When it is given up: Retired(Lost).
+        /// The time at which the worker is retired as lost.
         give_up_at: LogTime,
     },
-    /// See [`StateKind::Retired`].
+    /// The worker is permanently out of service. See [`StateKind::Retired`].
     Retired {
-        /// Why.
+        /// The reason why the worker was retired.
         reason: RetiredReason,
-        /// When the row may be removed. While no session serves an unacknowledged one it lies `retention.lost` after
-        /// the last session, since an agent that stays away so long is not waited for.
+        /// The time from which the row may be deleted. If the agent is disconnected and has not acknowledged the
+        /// retirement, this is `retention.lost` after its last session.
         remove_at: LogTime,
-        /// The agent knows. While it is present a row is removed only then (not asked for after Lost).
+        /// Whether the agent has acknowledged the retirement. While the agent is connected, the row is kept until it
+        /// does, unless the worker was retired as lost.
         acknowledged: bool,
     },
 }
 
 impl WorkerState {
-    /// The state without its data.
+    /// Returns the state without its data.
     pub const fn kind(&self) -> StateKind {
         match self {
             Self::Cleaning(..) => StateKind::Cleaning,
@@ -95,106 +98,109 @@ impl WorkerState {
     }
 }
 
-/// One worker's row.
+/// The stored record of a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
-    /// Its name.
+    /// The worker's pool and name.
     pub id: WorkerId,
-    /// The agent that the row belongs to.
+    /// The agent that owns the worker.
     pub agent: AgentId,
-    /// The live session that serves it, if any.
+    /// The live session that serves the worker, if any.
     pub session: Option<SessionId>,
-    /// The class (equal label sets) in its pool.
+    /// The number of the worker's class, which groups the pool's workers with identical labels.
     pub class: u32,
-    /// What is unique to this worker; never asked by selectors.
+    /// Metadata specific to this worker, which selectors ignore.
     pub annotations: Arc<BTreeMap<Arc<str>, Arc<str>>>,
-    /// Its state.
+    /// The worker's current state.
     pub state: WorkerState,
-    /// When it entered the state.
+    /// The moment at which the worker entered its current state.
     pub entered: Moment,
-    /// The newest token drawn for it: epoch or run.
+    /// The worker's most recent token, which is a lease epoch or a cleaning run.
     pub token: Token,
-    /// Counts changes of operator-writable fields: the etag.
+    /// The worker's etag, which each operator action increments.
     pub generation: u64,
-    /// Not admitted while set.
+    /// The cordon that keeps the worker from being admitted, if any.
     pub cordon: Option<Box<AuditInfo>>,
-    /// A drain under way.
+    /// The drain in progress, if any.
     pub drain: Option<Box<Drain>>,
-    /// Taken instead of Ready.
+    /// The state that an operator wants the worker to enter instead of Ready, if any.
     pub pending_move: Option<Box<PendingMove>>,
-    /// A holder declared it broken. Whatever else is ordered or happens meanwhile, only an operator's resume from
-    /// Maintenance clears that.
+    /// Whether a holder declared the worker broken. Only an operator's resume from Maintenance clears this.
     pub broken: bool,
-    /// A holder or its job declared that it must not be used again. Cleared like `broken`; until then it is Retired where
-    /// it would become Ready.
+    /// Whether a holder or its job declared that the worker must not be reused. The worker is then retired instead of
+    /// becoming Ready. It is cleared like `broken`.
     pub do_not_reuse: bool,
-    /// What few workers have.
+    /// The rarely set fields, or `None` if all have their defaults.
     pub rare: Option<Box<RareFields>>,
-    /// When it was first registered.
+    /// The time at which the worker was first registered.
     pub registered: Stamp,
-    /// Leases that ended.
+    /// The number of the worker's leases that have ended.
     pub uses: u64,
-    /// When the last lease ended or, before any, when it was registered: what the choice orders by.
+    /// The time at which the last lease ended, or the registration time if there was none. The placement policy sorts
+    /// by this.
     pub last_used_at: LogTime,
-    /// Retries out of Maintenance since it last had nothing to prove; see [`crate::failure_policy`].
+    /// The number of retries out of Maintenance since the worker last recovered fully. See [`crate::failure_policy`].
     pub retries: u16,
-    /// The last run closed by a report.
+    /// The last run that was closed by a report.
     pub closed: Option<Box<ClosedRun>>,
-    /// The newest return, open or ended.
+    /// The ID of the worker's most recent return, whether open or ended.
     pub last_return: Token,
-    /// The job and epoch of the newest lease that ended, to name it to late callers.
+    /// The most recent ended lease, which is kept to tell a late caller how it ended.
     pub last_lease: Option<Box<EndedLease>>,
 }
 
-/// What is remembered of the newest lease that ended.
+/// A summary of a worker's most recent ended lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedLease {
-    /// Its epoch.
+    /// The epoch of the lease.
     pub epoch: Token,
-    /// Its job.
+    /// The job of the lease.
     pub job: JobId,
-    /// Its secret's hash: only its holder learns how it ended.
+    /// The hash of the lease secret, so that only the holder learns how the lease ended.
     pub secret: SecretHash,
-    /// Why it ended.
+    /// The reason why the lease ended.
     pub cause: Cause,
-    /// The return that followed.
+    /// The ID of the return that followed the lease.
     pub return_id: Token,
 }
 
 impl Worker {
-    /// Measures that missed their thresholds when a receipt was last judged.
+    /// Returns the thresholds that the worker missed at its last health check.
     pub fn missed_thresholds(&self) -> MissedThresholds {
         self.closed.as_ref().map_or_else(MissedThresholds::default, |closed| closed.missed)
     }
 
-    /// The lease, while Busy.
+    /// Returns the worker's lease, or `None` unless it is Busy.
     pub fn lease(&self) -> Option<&Lease> {
         if let WorkerState::Busy(lease) = &self.state { Some(lease) } else { None }
     }
 
-    /// When the lease ends unless renewed, while Busy: as granted, or at a drain's earlier deadline.
+    /// Returns the time at which the lease ends unless renewed, allowing for an earlier drain deadline. Returns `None`
+    /// unless the worker is Busy.
     pub fn lease_ends_at(&self) -> Option<LogTime> {
         let granted = self.lease()?.deadline;
         Some(self.drain.as_ref().map_or(granted, |drain| granted.min(drain.deadline)))
     }
 
-    /// Why a run of this worker has only the stop step, if it has: what is broken or held stays as it is.
+    /// Returns the reason why this worker's runs are limited to the stop step, if they are. A broken or held worker is
+    /// preserved for inspection.
     pub fn stop_only(&self) -> Option<StopOnly> {
         let held = self.pending_move.as_ref().is_some_and(|next| next.then == Then::Held);
         if self.broken { Some(StopOnly::Broken) } else { held.then_some(StopOnly::Held) }
     }
 
-    /// The open run, while Cleaning.
+    /// Returns the worker's open run, or `None` unless it is Cleaning.
     pub fn cleaning(&self) -> Option<&Cleaning> {
         if let WorkerState::Cleaning(cleaning) = &self.state { Some(cleaning) } else { None }
     }
 
-    /// What was declared of it and no operator has cleared.
+    /// Returns the declaration about the worker that no operator has cleared yet, if any.
     pub fn declared(&self) -> Option<Declaration> {
         if self.broken { Some(Declaration::Broken) } else { self.do_not_reuse.then_some(Declaration::DoNotReuse) }
     }
 
-    /// The probe for which alone it is in Maintenance, while a session serves it.
+    /// Returns the name of the probe that is the only reason why the worker is in Maintenance, provided that its agent
+    /// is connected.
     pub fn failed_probe(&self) -> Option<&Arc<str>> {
         let WorkerState::Maintenance(rests) = &self.state else { return None };
         let alone = rests.audit.is_none() && rests.lost_at.is_none();
@@ -207,7 +213,7 @@ impl Worker {
         }
     }
 
-    /// Busy while no session serves it.
+    /// Returns `true` if the worker is Busy and its agent has no session.
     pub fn agent_silent(&self) -> bool {
         self.session.is_none() && self.state.kind() == StateKind::Busy
     }

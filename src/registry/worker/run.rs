@@ -1,10 +1,11 @@
-//! Cleaning: the open run of a return, and how runs are closed.
+//! The open cleaning run of a return, and the verdicts with which runs are closed.
 //!
-//! A return is named by the token of its first run, not by an epoch: a worker that joins, or is checked while idle, is cleaned
-//! without having had a lease.
+//! A return is identified by the token of its first run rather than by an epoch, because a worker that joins or has an
+//! idle check is cleaned without a lease.
 //!
-//! Invariants
-//! * A run is a fencing token; an attempt counts and never fences.
+//! # Invariants
+//!
+//! * Reports are fenced by the run's token. The attempt number is only a counter.
 
 use std::sync::Arc;
 
@@ -16,102 +17,103 @@ use crate::id::{JobId, Revision, Token};
 use crate::lease::JobOutcome;
 use crate::time::{LogTime, Moment};
 
-/// How far the agent says it is with a run.
+/// The progress of a cleaning run, as reported by the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RunStage {
-    /// The agent has not taken it on.
+    /// The agent has not accepted the run yet.
     Assigned,
-    /// It waits in the agent.
+    /// The run is waiting in the agent's queue.
     Queued,
-    /// It is being worked on.
+    /// The agent is executing the run.
     Started,
 }
 
-/// The data of Cleaning: one open run of one return.
+/// The open run of a worker that is Cleaning, with the details of its return.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleaning {
-    /// The return that this run belongs to: the token of its first run.
+    /// The ID of the return, which is the token of its first run.
     pub return_id: Token,
     /// The fencing token of the open run.
     pub run: Token,
-    /// How many runs this Cleaning has used, from 1; counts, never fences.
+    /// The attempt number within this return, starting at 1. It is not used for fencing.
     pub attempt: u32,
-    /// How often a new session replaced the open run within this Cleaning.
+    /// The number of times that a new session has replaced the open run in this attempt.
     pub replaced: u32,
-    /// Why it is cleaned.
+    /// The reason why the worker is being cleaned.
     pub cause: Cause,
-    /// The epoch of the lease that ended here, if one did.
+    /// The epoch of the lease that preceded the return, if any.
     pub epoch: Option<Token>,
     /// The pool generation whose plan and thresholds are frozen for this run.
     pub generation: u64,
-    /// The plan is cut to its stop step; always what [`Worker::stop_only`](super::Worker::stop_only) says.
+    /// The reason why the run is limited to its stop step, if it is. This always equals
+    /// [`Worker::stop_only`](super::Worker::stop_only).
     pub stop_only: Option<StopOnly>,
-    /// How far the agent is.
+    /// The stage that the agent last reported.
     pub stage: RunStage,
-    /// When the run is late.
+    /// The time at which the run times out.
     pub deadline: LogTime,
-    /// The agent must not start before (backoff).
+    /// The earliest time at which the agent may start the run, which implements the backoff.
     pub not_before: LogTime,
-    /// When this run was assigned.
+    /// The moment at which the run was assigned.
     pub assigned: Moment,
-    /// When the agent said that it is queued.
+    /// The moment at which the agent reported the run as queued.
     pub queued: Option<Moment>,
-    /// When the agent said that it started.
+    /// The moment at which the agent reported the run as started.
     pub started: Option<Moment>,
-    /// When the return began.
+    /// The moment at which the return began.
     pub began: Moment,
-    /// The job of the lease that ended here, if one did.
+    /// The job of the preceding lease, if any.
     pub job: Option<JobId>,
-    /// How its holder judged the worker.
+    /// The outcome that the holder of the preceding lease reported, if any.
     pub outcome: Option<JobOutcome>,
-    /// The key of that job, if it has one: what the worker is left with counts against it.
+    /// The key of the preceding job, if it has one. Leftovers on the worker count against this key.
     pub job_key: Option<Arc<str>>,
 }
 
-/// Why a plan is cut to its stop step.
+/// The reason why a cleaning run is limited to its stop step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StopOnly {
     /// The holder declared the worker broken.
     Broken,
-    /// An operator holds the worker.
+    /// An operator is holding the worker for inspection.
     Held,
 }
 
-/// How a closed run was judged.
+/// The result with which a cleaning run was closed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// Clean and healthy.
+    /// The worker is clean and healthy.
     Clean,
-    /// A step failed or lacked its post-condition.
+    /// A step failed, or its post-condition was not observed.
     Unclean(MaintenanceReason),
-    /// Clean, but a measure or a check is bad.
+    /// The worker is clean, but a measurement or probe failed.
     Unhealthy(MaintenanceReason),
-    /// The stop step of a cut plan is done.
+    /// A stop-only run stopped the job successfully.
     Stopped,
-    /// No report in time.
+    /// The agent did not report in time.
     TimedOut,
     /// A new session replaced the run.
     Replaced,
     /// The worker was lost while the run was open.
     Lost,
-    /// An operator's order wants another run: a hold only its stop step, a resume the whole plan again.
+    /// An operator action replaced the run: a hold with a stop-only run, or a resume with a full one.
     Overtaken,
 }
 
-/// The last run that was closed by a report: lets the same report have the same answer.
+/// The last run that was closed by a report, which is kept so that a repeated report gets the same response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedRun {
-    /// The run.
+    /// The token of the run.
     pub run: Token,
-    /// The first half of the receipt's digest, which distinguishes another report from the same one again.
+    /// The first half of the receipt's digest, which distinguishes a repeated report from a conflicting one.
     pub receipt: u64,
-    /// The answer that was given.
+    /// The verdict that was returned to the agent.
     pub verdict: Verdict,
-    /// The revision of the answer.
+    /// The revision at which the run was closed.
     pub revision: Revision,
-    /// The state that the report led to (before admission).
+    /// The state that the report led to, before any admission.
     pub to: StateKind,
-    /// Measures that missed their thresholds, in its receipt or in one before: they must pass them by the pool's margin
-    /// before the worker is healthy again.
+    /// The thresholds missed in this or an earlier receipt. The worker must clear them by the pool's recovery margin to
+    /// be healthy again.
     pub missed: MissedThresholds,
 }

@@ -1,4 +1,4 @@
-//! Workers in words, for logs and golden scripts.
+//! `Display` implementations for worker states and reasons, used in logs and golden scripts.
 
 use std::fmt;
 

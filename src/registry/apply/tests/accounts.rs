@@ -1,4 +1,4 @@
-//! Accounts: their bounds, and who may join where there is or was one.
+//! Tests the limits on accounts, and which join accounts can admit a removed agent.
 
 use super::Group;
 use crate::account::{Role, Scope};
@@ -52,7 +52,7 @@ fn an_agent_that_was_removed_joins_by_no_older_account() {
     group.ok(create("old", Role::Join));
     group.ok(join(&old));
     group.now = 1_000;
-    // In one entry neither is older than the other.
+    // A join account created in the same entry as the removal does not count as older.
     let requests = [Command::RemoveAccount { account: agent.clone() }, create("new", Role::Join)];
     let results = group.apply(requests.map(Request::unmarked).into());
     assert!(results.iter().all(Result::is_ok), "{results:?}");

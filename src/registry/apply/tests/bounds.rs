@@ -1,4 +1,4 @@
-//! Bounds: of outcomes, classes, selectors, receipts, retention, and of memory.
+//! Tests the limits on outcomes, classes, selectors, receipts, retention and memory use.
 
 use super::{Group, acquire, named, numbered, worker};
 use crate::command::{Bootstrap, Command, Operation, TrimTable};
@@ -102,7 +102,8 @@ fn one_class_too_many_is_refused_or_keeps_its_old_labels() {
     all.truncate(limits::CLASSES_PER_POOL_MAX);
     all.extend([("w0-twin", labels(0))]);
     group.open(&all);
-    // A class of its own for one of two twins is one too many; for a worker that is alone in its class it is not.
+    // Relabeling one of two workers in a class would exceed the class limit, but relabeling a class's only worker would
+    // not.
     all.last_mut().expect("the twin").1 = labels(5_000);
     all[7].1 = labels(6_000);
     group.open(&all);
@@ -204,8 +205,8 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
 
 #[test]
 fn a_worker_takes_little_memory() {
-    // The row with its key, twice in the table; its history, its places in two indexes, in one with its slot, and among the
-    // deadlines; the texts, which are shared, are not counted, nor what the trees need to hold it.
+    // Count the row, its key (stored twice), its history and its entries in two indexes and the deadlines. Shared
+    // strings and the overhead of the trees are not counted.
     let row = crate::table::Table::<WorkerId, Worker>::ROW_BYTES;
     assert!(row <= 360, "a row takes {row} bytes");
     let state = size_of::<WorkerState>();

@@ -1,4 +1,4 @@
-//! Corners: what meets only when two rules meet.
+//! Tests edge cases that arise when two rules interact.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn reason(group: &Group) -> Option<&MaintenanceReason> {
     if let WorkerState::Maintenance(maintenance) = &group.row("w1").state { Some(&maintenance.reason) } else { None }
 }
 
-/// A group whose worker `w1` is Available.
+/// Creates a cluster whose worker `w1` is Available.
 fn with_worker() -> Group {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
@@ -86,7 +86,7 @@ fn no_renewal_moves_a_deadline_back() {
 #[test]
 fn a_cancelled_grant_is_no_completed_lease() {
     let mut group = with_worker();
-    // One retry out of Maintenance.
+    // Put the worker through one retry out of Maintenance.
     group.operate("w1", Operation::Maintain { now: false });
     group.operate("w1", Operation::Resume);
     let mut receipt = group.receipt("w1");
@@ -156,13 +156,13 @@ fn a_later_mark_settles_what_a_lost_report_left_open() {
         let mark = group.state.newest_mark().expect("there is one");
         group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest: Digest([value; 16]) });
     };
-    // The second replica agrees with the first, and its report got lost.
+    // Replica 2 agrees with replica 1, but its report is lost.
     report(&mut group, 1, 1);
     report(&mut group, 3, 3);
     let mark = group.state.newest_mark().expect("there is one");
     assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark }));
     assert_eq!(group.state.newest_mark(), Some(mark), "a refused report makes no mark");
-    // Time stands still, and ticks go on.
+    // Log time is frozen, but ticks still create marks.
     group.ok(Command::Tick);
     assert!(group.state.newest_mark() > Some(mark), "the next opportunity to agree");
     report(&mut group, 1, 7);
@@ -312,7 +312,7 @@ fn a_retired_worker_does_not_wait_for_an_agent_that_stays_away() {
         assert_eq!(group.kind("w1"), StateKind::Retired, "its agent may come back and hear of it");
         group.wait(Millis::secs(10));
         assert_eq!(group.state.worker(&worker("w1")), None);
-        // An agent that comes back after all is taken in like any other: through Cleaning.
+        // An agent that reconnects after the removal registers the worker as a new one, through Cleaning.
         group.open(&[("w1", Labels::new())]);
         assert_eq!(group.row("w1").cleaning().map(|cleaning| cleaning.cause), Some(Cause::Joined));
     }
@@ -425,7 +425,7 @@ fn damage_to_any_row_shows_when_a_state_is_loaded() {
             events += decoded.len();
             assert_eq!(row::count_events(value), Ok((decoded.len() as u32, decoded[0].at)));
         }
-        // The entry that the rows stand at is no part of the digest; the server keeps and compares it too.
+        // The applied revision is not part of the digest. The server stores and compares it separately.
         for at in (0..value.len()).filter(|_| key[0] != row::Table::Applied as u8) {
             let mut rows = group.rows.clone();
             rows.get_mut(key).expect("the row is there")[at] ^= 1;

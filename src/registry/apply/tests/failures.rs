@@ -1,4 +1,4 @@
-//! Job keys that are blocked: their bounds, and what a script cannot reach.
+//! Tests the limits and edge cases of blocked job keys that the golden scripts cannot reach.
 
 use super::*;
 use crate::command::TrimTable;
@@ -13,7 +13,7 @@ fn keyed(job: &str, key: &str, wait: Millis) -> Command {
     Command::AcquireWorker(acquire)
 }
 
-/// A pool of one worker, in which so many dirty workers block a key.
+/// Creates a pool with one worker, in which `job_key_workers` dirty workers block a key.
 fn group(job_key_workers: u32) -> Group {
     let faults = FaultRules { job_key_workers, window: Millis::hours(1), ..FaultRules::default() };
     let mut group = Group::new(PoolSpec { faults, ..PoolSpec::default() });
@@ -22,7 +22,7 @@ fn group(job_key_workers: u32) -> Group {
     group
 }
 
-/// A job with this key declares the worker broken; an operator puts it right.
+/// Has a job with this key declare the worker broken, and then resumes the worker.
 fn dirty(group: &mut Group, key: &str) {
     let Outcome::Granted(grant) = group.ok(keyed(&format!("job-{key}"), key, Millis(0))) else { panic!("not granted") };
     group.give_back(&grant.worker, grant.epoch, JobOutcome::Broken).expect("it is held");
@@ -58,7 +58,7 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
         group.ok(keyed(&format!("w{number}"), "nightly", Millis::mins(30)));
     }
     group.ok(acquire("last", Millis::mins(30)));
-    // The key is blocked while its jobs wait.
+    // Block the key while its jobs are waiting.
     group.checked = true;
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     group.operate("w1", Operation::Cordon);
