@@ -91,7 +91,7 @@ fn a_cancelled_grant_is_no_completed_lease() {
     group.operate("w1", Operation::Resume);
     let mut receipt = group.receipt("w1");
     receipt.measures.disk_free_bytes = Some(1);
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     group.wait(Millis::mins(2));
     group.report("w1");
     assert_eq!((group.kind("w1"), group.row("w1").retries), (StateKind::Available, 1));
@@ -208,17 +208,17 @@ fn the_receipt_of_another_generation_or_with_something_left_is_not_clean() {
     group.open(&[("w1", Labels::new())]);
     let mut receipt = group.receipt("w1");
     receipt.steps[1].left = 1;
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     assert_eq!(group.row("w1").cleaning().map(|cleaning| cleaning.attempt), Some(2));
     let mut receipt = group.receipt("w1");
     let mut twice = receipt.steps[0].clone();
     twice.observed = false;
     receipt.steps.push(twice);
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     assert_eq!(group.row("w1").cleaning().map(|cleaning| cleaning.attempt), Some(3));
     let mut receipt = group.receipt("w1");
     receipt.generation += 1;
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     assert_eq!(reason(&group), Some(&MaintenanceReason::CleaningFailed { step: "plan".into() }));
 }
 
@@ -511,7 +511,7 @@ fn an_order_takes_nothing_away_from_what_was_seen_of_a_worker_in_maintenance() {
     group.open(&[("w1", Labels::new())]);
     let mut receipt = group.receipt("w1");
     receipt.measures.disk_free_bytes = Some(1);
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     let seen = |group: &Group| group.state.cold.has_evidence(&worker("w1"));
     assert!(seen(&group));
     group.operate("w1", Operation::Hold { now: false });
