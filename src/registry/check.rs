@@ -147,9 +147,9 @@ impl State {
     /// Checks that the cached selector matches equal freshly computed ones. Otherwise a restarted replica would choose
     /// different workers.
     fn check_selector_cache(&self) -> CheckResult {
-        for (pool, answers) in &self.answers {
+        for (pool, selector_cache) in &self.selector_cache {
             let index = self.index.pools.get(pool).ok_or_else(|| format!("selector matches are cached for unknown pool {pool}"))?;
-            for (selector, classes) in answers {
+            for (selector, classes) in selector_cache {
                 let fit = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
                 let right = fit.map(|(number, _)| number).eq(classes.iter());
                 ensure(right, || format!("pool {pool}: {selector} does not match the cached classes {classes:?}"))?;

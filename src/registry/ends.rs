@@ -100,7 +100,7 @@ impl<K: Ord> DeadlineIndex<K> {
 
     /// Indexes the deferred deadlines that have stayed unchanged for long enough. Must be called at the start of each
     /// log entry.
-    pub(crate) fn age(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
+    pub(crate) fn index_deferred(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
         self.deferred_in_entry = 0;
         while let Some(deferred) = self.deferred.pop_front_if(|deferred| deferred.since + INDEX_DELAY <= now) {
             let at = deferred.slot as usize;
@@ -165,7 +165,7 @@ mod tests {
         ends.set(0, name(0), LogTime::MAX, start);
         ends.set(1, name(1), LogTime(200_000), start);
         ends.set(1, name(1), far, start);
-        ends.age(start + INDEX_DELAY, named);
+        ends.index_deferred(start + INDEX_DELAY, named);
         assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
         ends.check(start + INDEX_DELAY, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
         ends.set(2, name(2), LogTime::MAX, start);
@@ -180,7 +180,7 @@ mod tests {
         let (most, far) = (DEFERRED_PER_ENTRY_MAX as u32, LogTime(100_000));
         let mut ends = DeadlineIndex::new();
         let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
-            ends.age(now, Some);
+            ends.index_deferred(now, Some);
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
             ends.order().len()
         };

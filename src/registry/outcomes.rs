@@ -165,9 +165,9 @@ impl Outcomes {
         }
     }
 
-    /// Indexes the deferred expiry times. See [`DeadlineIndex::age`].
-    pub(crate) fn age(&mut self, now: LogTime) {
-        self.ends.age(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
+    /// Indexes the deferred expiry times. See [`DeadlineIndex::index_deferred`].
+    pub(crate) fn index_deferred(&mut self, now: LogTime) {
+        self.ends.index_deferred(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
 
     /// Returns the indexed expiry times in order. See [`DeadlineIndex::order`].

@@ -93,11 +93,11 @@ pub struct State {
     pub(crate) pool_checks: Table<PoolId, PoolChecks>,
     pub(crate) job_results: Table<PoolId, JobResults>,
     /// The shared pools in which the current command may have made a waiter eligible. Empty between commands.
-    pub(crate) unsettled: BTreeSet<PoolId>,
+    pub(crate) pools_to_serve: BTreeSet<PoolId>,
     pub(crate) cold: Cold,
     pub(crate) index: Index,
     /// A cache of the classes that match each selector, by pool. It never affects results.
-    pub(crate) answers: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
+    pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
     /// The sum of all row hashes as of the last time the digest was settled.
     pub(crate) sum: u128,
@@ -159,10 +159,10 @@ impl Default for State {
             failed_checks: Table::new(Tag::FailedCheck),
             pool_checks: Table::new(Tag::PoolChecks),
             job_results: Table::new(Tag::JobResults),
-            unsettled: BTreeSet::new(),
+            pools_to_serve: BTreeSet::new(),
             cold: Cold::default(),
             index: Index::default(),
-            answers: BTreeMap::new(),
+            selector_cache: BTreeMap::new(),
             revision: Revision(0),
             sum: 0,
             pending: Changes::default(),
@@ -228,7 +228,7 @@ impl State {
     }
 
     /// Issues the next token from the cluster's counter.
-    pub(crate) fn draw(&mut self) -> Token {
+    pub(crate) fn issue_token(&mut self) -> Token {
         let group = self.edit_group();
         let token = Token(group.next_token);
         group.next_token += 1;
@@ -245,20 +245,20 @@ impl State {
     }
 
     /// Indexes the deferred deadlines after log time has advanced.
-    pub(crate) fn age(&mut self) {
+    pub(crate) fn index_deferred(&mut self) {
         let now = self.log_time();
-        self.outcomes.age(now);
-        self.deadlines.age(now, |slot| self.workers.key_in(slot).cloned());
+        self.outcomes.index_deferred(now);
+        self.deadlines.index_deferred(now, |slot| self.workers.key_in(slot).cloned());
     }
 
-    /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::give_worker`].
+    /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::transfer_worker`].
     pub(crate) fn change_worker<T>(&mut self, id: &WorkerId, change: impl FnOnce(&mut Worker) -> T) -> T {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
         let before = IndexKeys::of(worker);
         // Most clusters have no shared pool.
         let counted = (!self.index.shares.is_empty()).then(|| CountedLease::of(worker));
-        let answer = change(worker);
+        let result = change(worker);
         let after = IndexKeys::of(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
@@ -267,7 +267,7 @@ impl State {
         if before != after {
             self.move_worker(id, Some(before), Some(after));
         }
-        answer
+        result
     }
 
     /// Returns a worker for modification. The caller must not change any indexed field.
@@ -287,7 +287,7 @@ impl State {
     }
 
     /// Transfers a worker to another agent.
-    pub(crate) fn give_worker(&mut self, id: &WorkerId, agent: &AgentId) {
+    pub(crate) fn transfer_worker(&mut self, id: &WorkerId, agent: &AgentId) {
         let before = self.change_worker(id, |worker| std::mem::replace(&mut worker.agent, agent.clone()));
         self.index.unlist_worker(&before, id);
         self.index.list_worker(agent, id);
@@ -295,8 +295,8 @@ impl State {
 
     /// Returns a copy of `id` that shares its strings with the worker's row, or with its pool if the worker is new.
     /// Command handlers call this first, so that rows, indexes and events share one allocation.
-    pub(crate) fn shared_name(&mut self, id: &WorkerId) -> WorkerId {
-        if let Some(known) = self.workers.turn_to(id) {
+    pub(crate) fn intern_worker_id(&mut self, id: &WorkerId) -> WorkerId {
+        if let Some(known) = self.workers.focus(id) {
             return known.clone();
         }
         WorkerId { pool: self.pools.known(&id.pool).unwrap_or(&id.pool).clone(), name: id.name.clone() }
@@ -311,29 +311,29 @@ impl State {
         self.move_worker(id, Some(IndexKeys::of(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
-        self.forget_agent(&worker.agent);
+        self.remove_agent_if_unused(&worker.agent);
     }
 
     /// Deletes an agent that has neither a session nor any workers, since there is nothing left to fence.
-    pub(crate) fn forget_agent(&mut self, id: &AgentId) {
+    pub(crate) fn remove_agent_if_unused(&mut self, id: &AgentId) {
         let gone = self.agents.get(id).is_some_and(|agent| agent.session.is_none());
         if gone && !self.index.agent_workers.contains_key(id) {
             self.agents.remove(id);
-            self.limit_agent_account(id, Some(self.log_time() + limits::AGENT_ACCOUNT_KEPT));
+            self.set_agent_account_expiry(id, Some(self.log_time() + limits::AGENT_ACCOUNT_KEPT));
         }
     }
 
     /// Sets the expiry time of an agent's account, if it has one. The account must not expire while the agent has a
     /// row.
-    pub(crate) fn limit_agent_account(&mut self, id: &AgentId, expires_at: Option<LogTime>) {
+    pub(crate) fn set_agent_account_expiry(&mut self, id: &AgentId, expires_at: Option<LogTime>) {
         // Most clusters have no accounts.
         if self.accounts.len() > 0 {
-            self.limit_account(&AccountId::of_agent(id), expires_at);
+            self.set_account_expiry(&AccountId::of_agent(id), expires_at);
         }
     }
 
     /// Sets the expiry time of an account, if it exists.
-    pub(crate) fn limit_account(&mut self, id: &AccountId, expires_at: Option<LogTime>) {
+    pub(crate) fn set_account_expiry(&mut self, id: &AccountId, expires_at: Option<LogTime>) {
         let Some(account) = self.accounts.edit(id) else { return };
         if let Some(at) = std::mem::replace(&mut account.expires_at, expires_at) {
             self.index.account_ends.remove(&(at, id.clone()));
@@ -357,7 +357,7 @@ impl State {
 
     fn move_worker(&mut self, id: &WorkerId, before: Option<IndexKeys>, after: Option<IndexKeys>) {
         self.index.move_worker(id, before.as_ref(), after.as_ref());
-        self.move_warm(id, before.as_ref().and_then(IndexKeys::offer), after.as_ref().and_then(IndexKeys::offer));
+        self.update_warm_index(id, before.as_ref().and_then(IndexKeys::offer), after.as_ref().and_then(IndexKeys::offer));
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");
@@ -387,29 +387,29 @@ impl State {
         let labels = Arc::new(labels.clone());
         index.add_class(number, &labels);
         self.classes.put((pool.clone(), number), labels);
-        self.answers.remove(pool);
+        self.selector_cache.remove(pool);
         number
     }
 
     fn remove_class(&mut self, pool: &PoolId, number: u32) {
         self.index.pools.get_mut(pool).expect("a class has a pool").remove_class(number);
         self.classes.remove(&(pool.clone(), number));
-        self.answers.remove(pool);
+        self.selector_cache.remove(pool);
     }
 
     /// Returns the classes that match a selector. The result is cached until the pool's classes change.
     pub(crate) fn fitting(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
-        if let Some(classes) = self.answers.get(pool).and_then(|answers| answers.get(selector)) {
+        if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
             return classes.clone();
         }
         let index = self.index.pools.get(pool).expect("the caller has found the pool");
         let fits = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
         let classes: Arc<[u32]> = fits.map(|(number, _)| *number).collect();
-        let answers = self.answers.entry(pool.clone()).or_default();
-        if answers.len() >= crate::limits::SELECTOR_CACHE_MAX {
-            answers.clear();
+        let selector_cache = self.selector_cache.entry(pool.clone()).or_default();
+        if selector_cache.len() >= crate::limits::SELECTOR_CACHE_MAX {
+            selector_cache.clear();
         }
-        answers.insert(selector.clone(), classes.clone());
+        selector_cache.insert(selector.clone(), classes.clone());
         classes
     }
 
@@ -486,7 +486,7 @@ impl State {
     }
 
     pub(crate) fn change_client(&mut self, id: &ClientId, change: impl FnOnce(&mut ClientRow)) {
-        if self.clients.turn_to(id).is_none() {
+        if self.clients.focus(id).is_none() {
             self.clients.put(id.clone(), ClientRow::default());
             self.index.client_ends.insert((ClientRow::default().lives_until, id.clone()));
         }
@@ -532,7 +532,7 @@ impl State {
         self.job_results.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
-        self.answers.remove(id);
+        self.selector_cache.remove(id);
         let index = self.index.pools.remove(id).expect("every pool has an index");
         let empty = index.classes.is_empty() && index.wait_queues.is_empty() && index.job_keys == 0;
         assert!(empty, "a pool is removed when it is empty");

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_bounded_by_the_bucket_and_the_longest() {
+    fn quantiles_are_capped_by_bucket_and_maximum() {
         let mut durations = Durations::default();
         assert_eq!(durations.permille(500), None);
         for took in 1..=100 {

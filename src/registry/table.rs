@@ -38,7 +38,7 @@ pub(crate) trait RowKey: Ord + Hash + Clone {
 
 /// A hash table entry that points to a row's slot. It caches the key's hash, so that growing the table reads no keys.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct SlotRef {
     hash: u32,
     at: u32,
 }
@@ -47,7 +47,7 @@ struct Place {
 #[derive(Debug, Clone)]
 pub(crate) struct Rows<K, V> {
     slots: Slots<K, V>,
-    places: HashTable<Place>,
+    places: HashTable<SlotRef>,
     hasher: DefaultHashBuilder,
     /// The slot of the most recently changed row, which lookups try first.
     last: u32,
@@ -60,9 +60,9 @@ pub(crate) struct Table<K, V> {
     order: BTreeMap<K, u32>,
 }
 
-impl Place {
+impl SlotRef {
     /// Widens a hash to 64 bits by repeating it, because `HashTable` uses both the high and the low bits.
-    fn wide(hash: u32) -> u64 {
+    fn widen_hash(hash: u32) -> u64 {
         u64::from(hash) << 32 | u64::from(hash)
     }
 }
@@ -84,7 +84,7 @@ impl<K, V> DerefMut for Table<K, V> {
 impl<K: RowKey, V: Serialize> Table<K, V> {
     /// The memory used by one row, excluding its heap allocations and the spare capacity of the collections.
     #[cfg(test)]
-    pub(crate) const ROW_BYTES: usize = size_of::<Slot<K, V>>() + size_of::<Place>() + size_of::<(K, u32)>();
+    pub(crate) const ROW_BYTES: usize = size_of::<Slot<K, V>>() + size_of::<SlotRef>() + size_of::<(K, u32)>();
 
     pub(crate) fn new(tag: Tag) -> Self {
         Self { rows: Rows::new(tag), order: BTreeMap::new() }
@@ -144,24 +144,24 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     pub(crate) fn find(&self, key: &K) -> Option<u32> {
         // Try the last changed row first. A command looks up the same row repeatedly, and many tables have only one
         // row.
-        if self.newest(key).is_some() { Some(self.last) } else { self.search(key) }
+        if self.last_changed(key).is_some() { Some(self.last) } else { self.search(key) }
     }
 
     /// Returns the most recently changed row if it has this key.
     #[inline]
-    fn newest(&self, key: &K) -> Option<&Slot<K, V>> {
+    fn last_changed(&self, key: &K) -> Option<&Slot<K, V>> {
         self.slots.get(self.last).filter(|slot| slot.key == *key)
     }
 
     fn search(&self, key: &K) -> Option<u32> {
         let hash = self.hash(key);
-        let is = |place: &Place| place.hash == hash && self.slots.get(place.at).is_some_and(|slot| slot.key == *key);
-        self.places.find(Place::wide(hash), is).map(|place| place.at)
+        let is = |place: &SlotRef| place.hash == hash && self.slots.get(place.at).is_some_and(|slot| slot.key == *key);
+        self.places.find(SlotRef::widen_hash(hash), is).map(|place| place.at)
     }
 
     #[inline]
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        let slot = self.newest(key).or_else(|| self.slots.get(self.search(key)?));
+        let slot = self.last_changed(key).or_else(|| self.slots.get(self.search(key)?));
         slot.map(|slot| &slot.value)
     }
 
@@ -171,7 +171,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     /// Returns the table's own copy of `key`, and makes further lookups of that row fast.
-    pub(crate) fn turn_to(&mut self, key: &K) -> Option<&K> {
+    pub(crate) fn focus(&mut self, key: &K) -> Option<&K> {
         self.last = self.find(key)?;
         self.slots.get(self.last).map(|slot| &slot.key)
     }
@@ -206,24 +206,24 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     fn place(&mut self, hash: u32, at: u32) {
-        self.places.insert_unique(Place::wide(hash), Place { hash, at }, |place| Place::wide(place.hash));
+        self.places.insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
     }
 
     /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up
     /// immediately, but is iterated only after [`Table::loaded`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
         let (place, before) = (self.hash(&key), self.find(&key));
-        let (at, moved) = self.slots.load(before, key, value, hash);
+        let (at, digest_delta) = self.slots.load(before, key, value, hash);
         if before.is_none() {
             self.place(place, at);
         }
-        moved
+        digest_delta
     }
 
     /// Removes and returns a row.
     fn remove(&mut self, key: &K) -> Option<V> {
         let at = self.find(key)?;
-        let place = self.places.find_entry(Place::wide(self.hash(key)), |place| place.at == at);
+        let place = self.places.find_entry(SlotRef::widen_hash(self.hash(key)), |place| place.at == at);
         place.expect("each row has a place").remove();
         self.slots.remove(at)
     }
@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_that_change_places_show() {
+    fn swapping_row_values_changes_the_digest() {
         let sum = |first: &[u8], second: &[u8]| row_hash(b"a", first).wrapping_add(row_hash(b"b", second));
         assert_ne!(sum(b"1", b"2"), sum(b"2", b"1"));
         assert_ne!(row_hash(b"", b""), 0, "zero stands for no row");

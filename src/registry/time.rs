@@ -42,7 +42,7 @@ pub struct Millis(pub u64);
 
 /// The maximum difference between a wall-clock duration and its log-time duration for the former to be trusted. Log
 /// time advances in ticks of 100 ms.
-const WALL_TRUST: Millis = Millis(200);
+const WALL_CLOCK_TOLERANCE: Millis = Millis(200);
 
 impl Moment {
     /// Returns the moment's times without its revision and term.
@@ -55,7 +55,7 @@ impl Moment {
     pub fn since(self, earlier: Self) -> Millis {
         let log = self.at.since(earlier.at);
         match self.wall_ms.checked_sub(earlier.wall_ms) {
-            Some(wall) if self.term == earlier.term && wall.abs_diff(log.0) <= WALL_TRUST.0 => Millis(wall),
+            Some(wall) if self.term == earlier.term && wall.abs_diff(log.0) <= WALL_CLOCK_TOLERANCE.0 => Millis(wall),
             Some(_) | None => log,
         }
     }
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_of_the_wall_clock_only_where_it_is_plausible() {
+    fn durations_use_the_wall_clock_only_if_plausible() {
         let moment = |at, wall_ms, term| Moment { at: LogTime(at), wall_ms, revision: Revision(1), term };
         let since = |later: Moment| later.since(moment(1_000, 50_000, 3)).0;
         assert_eq!(since(moment(1_100, 50_042, 3)), 42, "finer than a tick");

@@ -25,22 +25,22 @@ impl Violations {
 
     /// Checks that a name is not empty, has at most `max` bytes and contains no zero byte, which separates the parts of
     /// row keys.
-    pub(crate) fn name(&mut self, field: &str, name: &str, most: usize) {
-        if name.is_empty() || name.len() > most || name.as_bytes().contains(&0) {
-            self.add(field, format!("must have 1 to {most} bytes and no zero byte"));
+    pub(crate) fn name(&mut self, field: &str, name: &str, max: usize) {
+        if name.is_empty() || name.len() > max || name.as_bytes().contains(&0) {
+            self.add(field, format!("must have 1 to {max} bytes and no zero byte"));
         }
     }
 
-    pub(crate) fn at_most(&mut self, field: &str, value: impl TryInto<u64>, most: impl TryInto<u64>) {
-        let [value, most] = [value.try_into().ok(), most.try_into().ok()].map(|number| number.unwrap_or(u64::MAX));
-        if value > most {
-            self.add(field, format!("must be at most {most}"));
+    pub(crate) fn at_most(&mut self, field: &str, value: impl TryInto<u64>, max: impl TryInto<u64>) {
+        let [value, max] = [value.try_into().ok(), max.try_into().ok()].map(|number| number.unwrap_or(u64::MAX));
+        if value > max {
+            self.add(field, format!("must be at most {max}"));
         }
     }
 
-    pub(crate) fn within(&mut self, field: &str, value: Millis, least: Millis, most: Millis) {
-        if value < least || value > most {
-            self.add(field, format!("must be between {least} and {most}"));
+    pub(crate) fn within(&mut self, field: &str, value: Millis, min: Millis, max: Millis) {
+        if value < min || value > max {
+            self.add(field, format!("must be between {min} and {max}"));
         }
     }
 }

@@ -54,7 +54,7 @@ pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
 
 impl State {
     /// Returns `true` if the worker recently had this cache.
-    pub(crate) fn has_had(&self, id: &WorkerId, cache: CacheId) -> bool {
+    pub(crate) fn has_cache(&self, id: &WorkerId, cache: CacheId) -> bool {
         self.warm.get(id).is_some_and(|caches| caches.contains(&cache))
     }
 
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Updates the cache index when a worker becomes free or stops being free.
-    pub(crate) fn move_warm(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
+    pub(crate) fn update_warm_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
         // Most clusters have no pool that chooses workers by cache.
         if before == after || self.warm.len() == 0 {
             return;
@@ -84,7 +84,7 @@ impl State {
     }
 
     /// Returns the first few free workers that recently had this cache.
-    pub(crate) fn warm_for(&self, pool: &PoolId, cache: CacheId) -> impl Iterator<Item = WorkerId> {
+    pub(crate) fn workers_with_cache(&self, pool: &PoolId, cache: CacheId) -> impl Iterator<Item = WorkerId> {
         let first = (cache, Offer { policy_changes: 0, rank: 0 }, Arc::from(""));
         let index = self.index.pools.get(pool).into_iter().flat_map(move |index| index.warm.range(first.clone()..));
         let names = index.take_while(move |(had, ..)| *had == cache).take(limits::WARM_WORKERS_MAX);

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_one_door() {
+    fn available_is_reachable_only_through_cleaning() {
         for from in StateKind::ALL {
             for step in Step::ALL {
                 match next(from, step) {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_the_end_of_its_lease_takes_a_busy_worker_away() {
+    fn busy_worker_changes_state_only_when_its_lease_ends() {
         for step in Step::ALL {
             assert_eq!(next(StateKind::Busy, step).is_some(), step == Step::EndLease, "{step}");
         }

@@ -101,7 +101,7 @@ impl Entry<'_> {
     }
 
     fn queue(&mut self, acquire: &AcquireWorker, (rank, _): Place, (key, count): QueueKey, holder: Holder) -> Outcome {
-        let waiter = WaiterId(self.state.draw().0);
+        let waiter = WaiterId(self.state.issue_token().0);
         let expires_at = self.now() + acquire.wait;
         let request = holder.request.clone();
         let row = Waiter {

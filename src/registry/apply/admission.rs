@@ -17,7 +17,7 @@ use super::entry::{Entry, StepDetail};
 
 impl Entry<'_> {
     pub(super) fn admit(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Ready { cleaned_at } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
@@ -56,7 +56,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn begin_idle_check(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Available { idle_check_at, .. } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });

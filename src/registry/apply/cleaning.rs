@@ -71,7 +71,7 @@ impl RunResult<'_> {
 impl Entry<'_> {
     /// Creates the first cleaning run of a new return. The caller stores it in the worker's row.
     pub(super) fn first_run(&mut self, id: &WorkerId, cause: Cause, begin: &ReturnStart) -> Cleaning {
-        let run = self.state.draw();
+        let run = self.state.issue_token();
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let cleaning = Cleaning {
             return_id: run,
@@ -252,7 +252,7 @@ impl Entry<'_> {
         change(&mut cleaning);
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
-        cleaning.run = self.state.draw();
+        cleaning.run = self.state.issue_token();
         cleaning.generation = self.state.pools.get(&id.pool).expect("every worker has a pool").generation;
         cleaning.stage = RunStage::Assigned;
         cleaning.deadline = self.now().max(cleaning.not_before) + spec.cleaning.start_within;

@@ -24,7 +24,7 @@ use super::entry::{Entry, StepDetail};
 
 impl Entry<'_> {
     pub(super) fn retry_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Maintenance(maintenance) = &worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
@@ -59,7 +59,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn give_up_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let at = match &worker.state {
             WorkerState::Lost { give_up_at } => *give_up_at,
@@ -91,7 +91,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn acknowledge_retired(&mut self, id: &WorkerId, session: SessionId) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let agent = self.state.agent_of(session);
         if agent != Some(&worker.agent) {

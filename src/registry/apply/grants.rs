@@ -65,13 +65,13 @@ impl Entry<'_> {
     ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
         if let Some(name) = name {
-            let id = self.state.shared_name(&WorkerId { pool: pool.clone(), name: name.clone() });
+            let id = self.state.intern_worker_id(&WorkerId { pool: pool.clone(), name: name.clone() });
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         if let Some(cache) = CacheId::of(spec, &acquire.job_labels).filter(|_| count == 1) {
-            let warm = self.state.warm_for(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
+            let warm = self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
-                return Some(vec![self.state.shared_name(&id)]);
+                return Some(vec![self.state.intern_worker_id(&id)]);
             }
         }
         let classes = self.state.fitting(pool, selector);
@@ -80,10 +80,10 @@ impl Entry<'_> {
 
     /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
     pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
-        self.state.workers.turn_to(id);
+        self.state.workers.focus(id);
         let spec = self.spec(id);
         let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
-        let epoch = self.state.draw();
+        let epoch = self.state.issue_token();
         let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -107,7 +107,7 @@ impl Entry<'_> {
         let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
         statistics.leases += 1;
         statistics.leases_reused += u64::from(is_reused);
-        let because = cache.filter(|cache| self.state.has_had(id, *cache)).map(|_| WARM.into());
+        let because = cache.filter(|cache| self.state.has_cache(id, *cache)).map(|_| WARM.into());
         let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), because, ..StepDetail::default() };
         self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
         if let Some(cache) = cache {

@@ -58,7 +58,7 @@ impl Entry<'_> {
         new_labels: &Labels,
     ) -> Result<Outcome, Refusal> {
         self.require_level(limits::JOBS_LEVEL)?;
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
         let lease = lease.ok_or_else(|| stale_lease_refusal(worker, epoch, secret))?;
@@ -91,7 +91,7 @@ impl Entry<'_> {
         validate_actor_and_reason(actor, reason)?;
         let (id, epoch) = match job {
             LiveJob::Waiting(waiter) => return self.cancel_waiter(*waiter),
-            LiveJob::Running(id, epoch) => (&self.state.shared_name(id), *epoch),
+            LiveJob::Running(id, epoch) => (&self.state.intern_worker_id(id), *epoch),
         };
         let worker = self.current_worker(id, epoch)?;
         worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state: worker.state.kind() })?;
@@ -103,7 +103,7 @@ impl Entry<'_> {
     pub(super) fn visit_job(&mut self, id: &WorkerId, job: &JobId, visitor: &Visitor) -> Result<Outcome, Refusal> {
         self.require_level(limits::JOBS_LEVEL)?;
         validate_actor_and_reason(&visitor.actor, "")?;
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         self.worker(id)?;
         let mut visits = self.state.visits(id).to_vec();
         if visits.len() >= limits::VISITS_PER_WORKER_MAX {

@@ -37,7 +37,7 @@ impl Entry<'_> {
 
     fn renew(&mut self, renewal: &Renewal) -> Result<GrantedRenewal, Refusal> {
         let Renewal { worker, epoch, secret, ttl } = renewal;
-        let id = &self.state.shared_name(worker);
+        let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == *epoch && lease.secret == *secret);
         let Some(lease) = lease else {
@@ -84,7 +84,7 @@ impl Entry<'_> {
         if outcome == JobOutcome::NotStarted {
             self.require_level(limits::AVAILABILITY_LEVEL)?;
         }
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease();
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
@@ -101,7 +101,7 @@ impl Entry<'_> {
 
     /// Ends a lease that has expired or reached its drain deadline.
     pub(super) fn end_due_lease(&mut self, id: &WorkerId, epoch: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, epoch)?;
         let state = worker.state.kind();
         let lease = worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state })?;

@@ -85,13 +85,13 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     let before = state.log_time();
     advance_log_time(state, term, frame);
     state.revision = revision;
-    state.age();
+    state.index_deferred();
     let mut entry = Entry::new(state, revision, term, frame.wall_ms, frame.requests.len());
     let (mut results, mut repeated) = (Vec::with_capacity(frame.requests.len()), BTreeMap::new());
     let mut ends = Vec::with_capacity(frame.requests.len());
     for (position, request) in (0..).zip(&frame.requests) {
         results.push(entry.serve(request));
-        entry.serve_unsettled();
+        entry.serve_changed_pools();
         ends.push(u32::try_from(entry.events.len()).unwrap_or(u32::MAX));
         repeated.extend(entry.first.take().map(|first| (position, first)));
     }

@@ -66,7 +66,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     };
     let shift = Millis(elapsed_ms).plus(limits::RESTORED_TIME);
     advance_counters(state, new, elapsed_ms, shift);
-    state.age();
+    state.index_deferred();
     forget_requests(state);
     let (revision, term) = (state.revision, state.group().term);
     let mut entry = Entry::new(state, revision, term, new.wall_ms, 0);
@@ -75,7 +75,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     entry.postpone_deadlines(shift);
     entry.end_all_sessions();
     entry.renew_etags();
-    entry.serve_unsettled();
+    entry.serve_changed_pools();
     while state.cold.trim_events(&mut state.pending, LogTime::MAX).is_some() {}
     Ok(())
 }
@@ -157,7 +157,7 @@ impl Entry<'_> {
         let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + shift));
         let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
         for (account, expires_at) in accounts {
-            self.state.limit_account(&account, Some(expires_at));
+            self.state.set_account_expiry(&account, Some(expires_at));
         }
     }
 }

@@ -39,7 +39,7 @@ impl Entry<'_> {
         etag: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         validate_actor_and_reason(actor, reason)?;
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         check_etag(etag, worker.generation)?;
         check_lease_condition(worker, operation)?;

@@ -90,7 +90,7 @@ impl Entry<'_> {
         session: SessionId,
         rebooted: bool,
     ) -> Result<StateKind, Refusal> {
-        let id = &self.state.shared_name(&presence.worker);
+        let id = &self.state.intern_worker_id(&presence.worker);
         let registration = match self.classify_registration(open, presence) {
             Ok(registration) => registration,
             Err(refusal) => {
@@ -108,7 +108,7 @@ impl Entry<'_> {
                 let moment = self.moment;
                 let owner = self.state.workers.get(id).expect("the registration check has found the row").agent.clone();
                 if registration == RegistrationKind::Takeover {
-                    self.state.give_worker(id, &open.agent);
+                    self.state.transfer_worker(id, &open.agent);
                 }
                 self.state.change_worker(id, |worker| {
                     worker.session = Some(session);
@@ -125,7 +125,7 @@ impl Entry<'_> {
                         }
                     }
                 });
-                self.state.forget_agent(&owner);
+                self.state.remove_agent_if_unused(&owner);
                 self.relabel(id, presence);
                 self.begin_cleaning(id, Step::Register, Cause::Joined, ReturnStart::default());
             }

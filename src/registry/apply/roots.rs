@@ -23,7 +23,7 @@ impl Entry<'_> {
     /// Starts a new cleaning of a Ready or Available worker at its agent's request.
     pub(super) fn recheck_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         self.require_level(limits::ROOTS_LEVEL)?;
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         if !is_free(worker) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });

@@ -28,7 +28,7 @@ impl Entry<'_> {
 
     fn progress(&mut self, progress: &RunProgress) -> Result<RunStatus, Refusal> {
         let RunProgress { worker, run, session, stage } = progress;
-        let id = &self.state.shared_name(worker);
+        let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
         self.check_session(worker, *session)?;
         let cleaning = open_run(worker, *run)?;
@@ -69,7 +69,7 @@ impl Entry<'_> {
         session: SessionId,
         receipt: &EncodedReceipt,
     ) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         self.check_session(worker, session)?;
         let digest = receipt.digest();
@@ -193,7 +193,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let cleaning = open_run(self.worker(id)?, run)?;
         self.check_due(cleaning.deadline)?;
         self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));

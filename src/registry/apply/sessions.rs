@@ -44,13 +44,13 @@ impl Entry<'_> {
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != open.boot);
-        let session = SessionId(self.state.draw().0);
+        let session = SessionId(self.state.issue_token().0);
         if let Some(replaced) = replaced {
             self.state.index.sessions.remove(&replaced);
         }
         self.state.index.sessions.insert(session, open.agent.clone());
         self.state.agents.put(open.agent.clone(), agent_row(open, opening, session, self.moment));
-        self.state.limit_agent_account(&open.agent, None);
+        self.state.set_agent_account_expiry(&open.agent, None);
         self.note(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
         let named: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
@@ -96,7 +96,7 @@ impl Entry<'_> {
         }
         self.state.agents.edit(&agent).expect("a session has an agent").session = None;
         self.state.index.sessions.remove(&session);
-        self.state.forget_agent(&agent);
+        self.state.remove_agent_if_unused(&agent);
         Ok(Outcome::SessionEnded { session })
     }
 

@@ -155,8 +155,8 @@ impl Group {
     }
 
     pub(super) fn ok(&mut self, command: Command) -> Outcome {
-        let words = format!("{command:?}");
-        self.run(command).unwrap_or_else(|refusal| panic!("{refusal}: {words}"))
+        let description = format!("{command:?}");
+        self.run(command).unwrap_or_else(|refusal| panic!("{refusal}: {description}"))
     }
 
     pub(super) fn marked(&mut self, mark: RequestMark, command: Command) -> Result<Outcome, Refusal> {
@@ -263,7 +263,7 @@ impl Group {
         }
     }
 
-    pub(super) fn give_back(&mut self, id: &WorkerId, epoch: Token, outcome: JobOutcome) -> Result<Outcome, Refusal> {
+    pub(super) fn return_worker(&mut self, id: &WorkerId, epoch: Token, outcome: JobOutcome) -> Result<Outcome, Refusal> {
         let job =
             self.state.worker(id).and_then(Worker::lease).map_or_else(|| "none".into(), |lease| lease.job.clone());
         self.run(Command::BeginReturn {

@@ -44,11 +44,11 @@ impl Entry<'_> {
     }
 
     /// Grants free workers in the pools where the last command may have made a waiter eligible.
-    pub(super) fn serve_unsettled(&mut self) {
-        while let Some(pool) = self.state.unsettled.pop_first() {
+    pub(super) fn serve_changed_pools(&mut self) {
+        while let Some(pool) = self.state.pools_to_serve.pop_first() {
             if self.state.has_reserved_workers(&pool) {
                 self.serve_pool(&pool);
-                self.state.unsettled.remove(&pool);
+                self.state.pools_to_serve.remove(&pool);
             }
         }
     }
@@ -58,7 +58,7 @@ impl Entry<'_> {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
             if self.state.requested_count(turn.place.1) > 1 {
-                self.state.unsettled.insert(id.pool.clone());
+                self.state.pools_to_serve.insert(id.pool.clone());
                 return;
             }
             if self.grants_left == 0 {

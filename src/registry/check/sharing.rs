@@ -26,7 +26,7 @@ struct PoolRows<'a> {
 
 impl State {
     pub(super) fn check_sharing(&self) -> CheckResult {
-        ensure(self.unsettled.is_empty(), || "a pool is left unserved".into())?;
+        ensure(self.pools_to_serve.is_empty(), || "a pool is left unserved".into())?;
         let firsts: Vec<_> = self.index.shares.values().flat_map(|share| share.first_waiters()).collect();
         for (id, _) in self.since.iter() {
             ensure(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a line start time but is not first in its line"))?;

@@ -68,7 +68,7 @@ impl State {
             }
         }
         if may_serve {
-            self.unsettled.insert(id.pool.clone());
+            self.pools_to_serve.insert(id.pool.clone());
         }
         if share.sharing.make_way.is_some() {
             let asked_for = self.asked.get(id).copied().filter(|_| worker.is_being_freed());
@@ -104,7 +104,7 @@ impl State {
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
         let (before, after) = share.list(&self.index.pools[pool], (waiter, count), insert);
         if share.several > 0 || count > 1 {
-            self.unsettled.insert(pool.clone());
+            self.pools_to_serve.insert(pool.clone());
         }
         if before != after
             && let Some((since, first)) = before.and_then(|first| self.since.remove(&first)).zip(after)

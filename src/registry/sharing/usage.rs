@@ -66,7 +66,7 @@ impl State {
     pub(crate) fn count_usage(&mut self, pool: &PoolId, team: Team, ended: &LeaseUsage) {
         // A row key must not contain a zero byte.
         let key = (pool.clone(), if team.contains('\0') { OTHER_TEAMS.into() } else { team });
-        if self.usage.turn_to(&key).is_none() {
+        if self.usage.focus(&key).is_none() {
             self.make_room_for_team(pool);
             self.usage.put(key.clone(), Usage::default());
         }

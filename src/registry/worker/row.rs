@@ -202,10 +202,10 @@ impl Worker {
     /// Returns the name of the probe that is the only reason why the worker is in Maintenance, provided that its agent
     /// is connected.
     pub fn failed_probe(&self) -> Option<&Arc<str>> {
-        let WorkerState::Maintenance(rests) = &self.state else { return None };
-        let alone = rests.audit.is_none() && rests.lost_at.is_none();
+        let WorkerState::Maintenance(maintenance) = &self.state else { return None };
+        let alone = maintenance.audit.is_none() && maintenance.lost_at.is_none();
         if let (true, MaintenanceReason::ProbeFailed { name } | MaintenanceReason::ProbeUnknown { name }) =
-            (alone, &rests.reason)
+            (alone, &maintenance.reason)
         {
             Some(name)
         } else {

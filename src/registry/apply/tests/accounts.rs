@@ -24,7 +24,7 @@ pub(super) fn create(name: &str, role: Role) -> Command {
 }
 
 #[test]
-fn hosts_that_join_leave_room_for_other_accounts() {
+fn agent_accounts_leave_room_for_other_accounts() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let join = |number: usize| create(&format!("agents/agent-{number}"), Role::Agent);
@@ -41,7 +41,7 @@ fn hosts_that_join_leave_room_for_other_accounts() {
 }
 
 #[test]
-fn an_agent_that_was_removed_joins_by_no_older_account() {
+fn removed_agent_cannot_rejoin_with_older_join_account() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let (agent, old, new) = (AccountId::from("agents/a1"), AccountId::from("old"), AccountId::from("new"));
@@ -63,7 +63,7 @@ fn an_agent_that_was_removed_joins_by_no_older_account() {
 }
 
 #[test]
-fn an_account_may_name_the_beginning_of_the_longest_pool() {
+fn account_scope_allows_longest_pool_name_plus_wildcard() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let with = |bytes: usize| {

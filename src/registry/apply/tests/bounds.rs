@@ -19,7 +19,7 @@ fn code(result: Result<Outcome, Refusal>) -> RefusalCode {
 }
 
 #[test]
-fn a_full_table_of_outcomes_refuses_all_but_what_frees() {
+fn full_outcome_table_allows_only_returns_and_cancellations() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
@@ -62,7 +62,7 @@ fn a_full_table_of_outcomes_refuses_all_but_what_frees() {
 }
 
 #[test]
-fn a_client_that_hears_no_answers_is_refused_until_it_does() {
+fn client_is_refused_until_it_acknowledges_responses() {
     let mut group = Group::new(PoolSpec::default());
     group.checked = false;
     let seqs = limits::OUTCOMES_PER_CLIENT_MAX as u64;
@@ -81,7 +81,7 @@ fn a_client_that_hears_no_answers_is_refused_until_it_does() {
 }
 
 #[test]
-fn one_class_too_many_is_refused_or_keeps_its_old_labels() {
+fn class_limit_refuses_new_workers_and_keeps_old_labels() {
     let mut group = Group::new(PoolSpec::default());
     group.checked = false;
     let labels = |number: usize| -> Labels { [("n".into(), number.to_string().into())].into() };
@@ -112,7 +112,7 @@ fn one_class_too_many_is_refused_or_keeps_its_old_labels() {
 }
 
 #[test]
-fn distinct_selectors_that_wait_are_bounded() {
+fn distinct_waiting_selectors_are_limited() {
     let mut group = Group::new(PoolSpec::default());
     group.checked = false;
     let ask = |number: usize| {
@@ -144,7 +144,7 @@ fn a_receipt_that_is_too_large_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn idle_checks_hold_five_percent_at_once() {
+fn idle_checks_are_limited_to_five_percent_of_pool() {
     let mut group = Group::new(PoolSpec { idle_check: Some(Millis::secs(1)), ..PoolSpec::default() });
     let names: Vec<_> = (0..40).map(|number| format!("w{number}")).collect();
     group.open(&names.iter().map(|name| (&**name, Labels::new())).collect::<Vec<_>>());
@@ -159,7 +159,7 @@ fn idle_checks_hold_five_percent_at_once() {
 }
 
 #[test]
-fn what_is_old_is_trimmed_by_entries_a_bounded_number_at_a_time() {
+fn expired_rows_are_trimmed_in_bounded_batches() {
     let mut group = Group::new(PoolSpec::default());
     group.checked = false;
     for seq in 0..3_000 {
@@ -194,11 +194,11 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
     let trim = Request::unmarked(Command::Trim { table: TrimTable::Events });
     let results = group.apply(vec![trim; limits::FRAME_COMMANDS_MAX]);
     let trimmed = events - group.state.events_count();
-    let (least, most) = (limits::TRIM_ROWS_PER_ENTRY_MAX, limits::TRIM_ROWS_PER_ENTRY_MAX + limits::TRIM_ROWS_MAX);
-    assert!((least as u64..=most as u64).contains(&trimmed), "one entry trimmed {trimmed} rows");
-    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), least / limits::TRIM_ROWS_MAX);
+    let (min, max) = (limits::TRIM_ROWS_PER_ENTRY_MAX, limits::TRIM_ROWS_PER_ENTRY_MAX + limits::TRIM_ROWS_MAX);
+    assert!((min as u64..=max as u64).contains(&trimmed), "one entry trimmed {trimmed} rows");
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), min / limits::TRIM_ROWS_MAX);
     let pending = crate::due(&group.state);
-    assert!(pending.len() <= least / limits::TRIM_ROWS_MAX, "more would be refused: {}", pending.len());
+    assert!(pending.len() <= min / limits::TRIM_ROWS_MAX, "more would be refused: {}", pending.len());
     group.settle();
     assert_eq!(group.state.events_count(), 0);
 }
@@ -219,17 +219,17 @@ fn a_worker_takes_little_memory() {
 }
 
 #[test]
-fn a_pool_is_emptied_by_entries_a_bounded_number_of_waiters_and_rows_at_a_time() {
+fn deleted_pool_is_emptied_in_bounded_batches() {
     let mut group = Group::new(PoolSpec::default());
     group.checked = false;
-    let most = limits::POOL_ENDINGS_PER_ENTRY_MAX;
-    let names: Vec<_> = (0..most).map(|number| format!("w{number}")).collect();
+    let max = limits::POOL_ENDINGS_PER_ENTRY_MAX;
+    let names: Vec<_> = (0..max).map(|number| format!("w{number}")).collect();
     group.open(&names.iter().map(|name| (name.as_str(), Labels::new())).collect::<Vec<_>>());
     for name in &names {
         group.operate(name, Operation::Retire { now: false });
         group.report(name);
     }
-    for number in 0..most + most / 2 {
+    for number in 0..max + max / 2 {
         group.ok(acquire(&format!("j{number}"), Millis::mins(30)));
     }
     group.checked = true;
@@ -247,14 +247,14 @@ fn a_pool_is_emptied_by_entries_a_bounded_number_of_waiters_and_rows_at_a_time()
         group.ok(Command::EmptyPool { pool: pool.clone() });
         endings.push(ended(&group));
     }
-    assert_eq!(endings, [most, most, most / 2], "each within its bound");
+    assert_eq!(endings, [max, max, max / 2], "each within its bound");
     assert_eq!(group.events.last().map(|event| event.fact.name()), Some("PoolDeleted"));
     assert_eq!(code(group.run(Command::EmptyPool { pool })), RefusalCode::NothingOwed);
     group.ok(again);
 }
 
 #[test]
-fn a_time_to_live_at_its_bounds_is_taken_and_one_beyond_is_refused() {
+fn ttl_is_accepted_at_its_bounds_and_refused_beyond() {
     let mut group = Group::new(PoolSpec::default());
     let mut ask = |ttl| {
         let Command::AcquireWorker(mut acquire) = acquire("j", Millis::mins(30)) else {
@@ -263,17 +263,17 @@ fn a_time_to_live_at_its_bounds_is_taken_and_one_beyond_is_refused() {
         acquire.ttl = Some(Millis(ttl));
         group.run(Command::AcquireWorker(acquire))
     };
-    let (least, most) = (bounds::LEASE_TTL_MIN.0, bounds::LEASE_TTL_MAX.0);
-    for ttl in [least, most] {
+    let (min, max) = (bounds::LEASE_TTL_MIN.0, bounds::LEASE_TTL_MAX.0);
+    for ttl in [min, max] {
         ask(ttl).expect("it is within its bounds");
     }
-    for ttl in [least - 1, most + 1] {
+    for ttl in [min - 1, max + 1] {
         assert_eq!(code(ask(ttl)), RefusalCode::Invalid, "{ttl}");
     }
 }
 
 #[test]
-fn an_operators_texts_are_bounded() {
+fn actor_and_reason_lengths_are_limited() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     let mut cordon = |actor: usize, reason: usize| {
@@ -286,14 +286,14 @@ fn an_operators_texts_are_bounded() {
 }
 
 #[test]
-fn a_session_names_each_worker_once() {
+fn session_with_duplicate_workers_is_refused() {
     let mut group = Group::new(PoolSpec::default());
     let open = group.opening(&[("w1", Labels::new()), ("w1", Labels::new())]);
     assert_eq!(code(group.run(Command::OpenSession(Box::new(open)))), RefusalCode::Invalid);
 }
 
 #[test]
-fn the_latest_clock_that_is_taken_leaves_half_of_all_tokens() {
+fn latest_accepted_bootstrap_time_leaves_half_of_the_tokens() {
     let bootstrap = |unix_ms| {
         Command::Bootstrap(Bootstrap { cluster: ClusterId::from("test"), unix_ms, voters: [ReplicaId(1)].into() })
     };

@@ -33,10 +33,10 @@ fn with_worker() -> Group {
 }
 
 #[test]
-fn a_broken_worker_that_was_lost_comes_back_only_to_be_stopped() {
+fn broken_worker_gets_stop_only_run_after_reconnecting() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.give_back(&id, epoch, JobOutcome::Broken).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Broken).expect("its holder returns it");
     assert_eq!(group.row("w1").declared(), Some(Declaration::Broken));
     let session = group.row("w1").session.expect("it is served");
     group.ok(Command::EndSession { session });
@@ -84,7 +84,7 @@ fn no_renewal_moves_a_deadline_back() {
 }
 
 #[test]
-fn a_cancelled_grant_is_no_completed_lease() {
+fn cancelled_grant_does_not_shorten_probation() {
     let mut group = with_worker();
     // Put the worker through one retry out of Maintenance.
     group.operate("w1", Operation::Maintain { now: false });
@@ -104,7 +104,7 @@ fn a_cancelled_grant_is_no_completed_lease() {
     assert_eq!((group.row("w1").retries, group.row("w1").failures().probation), (1, 3), "it was not leased");
     for left in [2, 1, 0] {
         let (id, epoch) = group.acquire("j2");
-        group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+        group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
         assert_eq!(
             (group.row("w1").retries, group.row("w1").failures().probation),
             (1, left + 1),
@@ -117,7 +117,7 @@ fn a_cancelled_grant_is_no_completed_lease() {
 }
 
 #[test]
-fn a_dispute_behind_a_settled_one_goes_on_refusing() {
+fn writes_stay_refused_while_a_later_mark_is_disputed() {
     let mut group = with_worker();
     let mut marks = Vec::new();
     for _ in 0..2 {
@@ -148,7 +148,7 @@ fn a_dispute_behind_a_settled_one_goes_on_refusing() {
 }
 
 #[test]
-fn a_later_mark_settles_what_a_lost_report_left_open() {
+fn later_mark_resolves_dispute_after_lost_report() {
     let mut group = with_worker();
     group.now += limits::DIGEST_MARK_EVERY.0;
     group.ok(Command::Tick);
@@ -171,11 +171,11 @@ fn a_later_mark_settles_what_a_lost_report_left_open() {
 }
 
 #[test]
-fn whom_an_operator_resumes_is_held_to_the_plain_bound() {
+fn resume_clears_the_recovery_margin() {
     let mut group = with_worker();
     let bound = PoolSpec::default().thresholds.disk_free_bytes_min.expect("there is one");
     let (id, epoch) = group.acquire("j");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     let with_free = |group: &mut Group, free| {
         let mut receipt = group.receipt("w1");
         receipt.measures.disk_free_bytes = Some(free);
@@ -189,7 +189,7 @@ fn whom_an_operator_resumes_is_held_to_the_plain_bound() {
 }
 
 #[test]
-fn an_agent_is_forgotten_with_its_last_worker() {
+fn agent_is_removed_once_it_has_no_workers_or_session() {
     let mut group = with_worker();
     group.operate("w1", Operation::Retire { now: false });
     let session = group.row("w1").session.expect("it is served");
@@ -203,7 +203,7 @@ fn an_agent_is_forgotten_with_its_last_worker() {
 }
 
 #[test]
-fn the_receipt_of_another_generation_or_with_something_left_is_not_clean() {
+fn receipt_with_wrong_generation_or_leftovers_is_unclean() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     let mut receipt = group.receipt("w1");
@@ -233,7 +233,7 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Available, "the new threshold asks for what the old plan did not measure");
     let (id, epoch) = group.acquire("j");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Cleaning, "the clock was not measured");
     let failed = |event: &crate::event::Event| matches!(&event.fact, Fact::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_)));
@@ -241,7 +241,7 @@ fn a_run_keeps_the_settings_with_which_it_began() {
 }
 
 #[test]
-fn an_answered_refusal_stays_refused_though_the_request_would_now_succeed() {
+fn recorded_refusal_is_repeated_even_if_request_would_succeed() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     let mark = crate::frame::RequestMark { retry: true, ..named(&group, "r", 0) };
@@ -254,7 +254,7 @@ fn an_answered_refusal_stays_refused_though_the_request_would_now_succeed() {
 }
 
 #[test]
-fn a_cancelled_acquire_ends_its_lease_however_late_where_nobody_ever_renewed_it() {
+fn late_cancellation_ends_lease_that_was_never_renewed() {
     let mut spec = PoolSpec::default();
     spec.lease.ttl = Millis::hours(1);
     let mut group = Group::new(spec);
@@ -272,7 +272,7 @@ fn a_cancelled_acquire_ends_its_lease_however_late_where_nobody_ever_renewed_it(
 }
 
 #[test]
-fn what_a_cancellation_finds_does_not_depend_on_when_rows_are_trimmed() {
+fn cancellation_result_does_not_depend_on_trimming() {
     for trimmed in [false, true] {
         let mut group = with_worker();
         let mark = named(&group, "claimed", 0);
@@ -294,7 +294,7 @@ fn what_a_cancellation_finds_does_not_depend_on_when_rows_are_trimmed() {
 }
 
 #[test]
-fn a_retired_worker_does_not_wait_for_an_agent_that_stays_away() {
+fn retired_worker_is_removed_if_its_agent_never_returns() {
     let lost = PoolSpec::default().retention.lost;
     for while_lost in [true, false] {
         let mut group = with_worker();
@@ -319,7 +319,7 @@ fn a_retired_worker_does_not_wait_for_an_agent_that_stays_away() {
 }
 
 #[test]
-fn an_event_is_for_a_selector_by_the_labels_of_its_time() {
+fn events_match_selectors_by_labels_at_event_time() {
     let label = |value: &str| Labels::from([("os".into(), value.into())]);
     let wants = |value: &str| {
         let condition = Condition::In([value.into()].into());
@@ -350,7 +350,7 @@ fn an_event_is_for_a_selector_by_the_labels_of_its_time() {
 }
 
 #[test]
-fn an_agent_that_comes_back_in_time_hears_that_its_worker_is_retired() {
+fn reconnected_agent_can_acknowledge_retirement() {
     let mut group = with_worker();
     let session = group.row("w1").session.expect("it is served");
     group.ok(Command::EndSession { session });
@@ -366,7 +366,7 @@ fn an_agent_that_comes_back_in_time_hears_that_its_worker_is_retired() {
 }
 
 #[test]
-fn a_stamp_that_was_made_in_another_term_moves_nothing() {
+fn stamp_from_another_term_does_not_advance_log_time() {
     let mut group = with_worker();
     group.now = 5_000;
     group.ok(Command::Tick);
@@ -383,10 +383,10 @@ fn a_stamp_that_was_made_in_another_term_moves_nothing() {
 }
 
 #[test]
-fn a_report_for_a_worker_that_is_served_no_more_is_told_of_the_agents_live_session() {
+fn refusal_for_detached_worker_names_agents_live_session() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     let row = group.row("w1");
     let (session, run) = (row.session.expect("it is served"), row.token);
     let receipt = group.receipt("w1").into();
@@ -407,10 +407,10 @@ fn a_report_for_a_worker_that_is_served_no_more_is_told_of_the_agents_live_sessi
 }
 
 #[test]
-fn damage_to_any_row_shows_when_a_state_is_loaded() {
+fn corruption_of_any_row_is_detected_on_load() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report("w1");
     let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
         State::load(rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())))
@@ -440,7 +440,7 @@ fn damage_to_any_row_shows_when_a_state_is_loaded() {
 }
 
 #[test]
-fn what_happens_to_a_worker_is_told_with_the_text_of_its_row() {
+fn events_share_the_workers_name_allocation() {
     let mut group = with_worker();
     let own = group.row("w1").id.name.clone();
     let share = |group: &Group| {
@@ -464,7 +464,7 @@ fn what_happens_to_a_worker_is_told_with_the_text_of_its_row() {
 }
 
 #[test]
-fn a_run_that_does_not_come_in_the_order_of_its_key_is_refused() {
+fn loading_runs_out_of_key_order_fails() {
     type Row = (Box<[u8]>, Box<[u8]>);
     let group = Group::with_workers();
     let mut rows: Vec<Row> = group.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())).collect();
@@ -480,12 +480,12 @@ fn a_run_that_does_not_come_in_the_order_of_its_key_is_refused() {
 }
 
 #[test]
-fn a_deadline_is_pending_while_anybody_waits_or_a_worker_is_leased() {
+fn has_deadline_while_there_is_a_waiter_or_lease() {
     let mut group = with_worker();
     assert!(!crate::has_deadline(&group.state), "nothing waits for the time");
     let (id, epoch) = group.acquire("j1");
     assert!(group.state.deadlines.order().is_empty() && crate::has_deadline(&group.state), "the lease's end is far");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report("w1");
     assert!(!crate::has_deadline(&group.state));
     group.operate("w1", Operation::Cordon);
@@ -494,7 +494,7 @@ fn a_deadline_is_pending_while_anybody_waits_or_a_worker_is_leased() {
 }
 
 #[test]
-fn a_receipt_is_fresh_until_the_last_moment_of_its_age() {
+fn receipt_is_fresh_up_to_exactly_its_max_age() {
     for (later, kind) in [(0, StateKind::Available), (1, StateKind::Cleaning)] {
         let mut group = with_worker();
         group.operate("w1", Operation::Cordon);
@@ -506,7 +506,7 @@ fn a_receipt_is_fresh_until_the_last_moment_of_its_age() {
 }
 
 #[test]
-fn an_order_takes_nothing_away_from_what_was_seen_of_a_worker_in_maintenance() {
+fn operator_action_in_maintenance_keeps_evidence() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     let mut receipt = group.receipt("w1");
@@ -521,7 +521,7 @@ fn an_order_takes_nothing_away_from_what_was_seen_of_a_worker_in_maintenance() {
 }
 
 #[test]
-fn a_drain_takes_back_what_an_earlier_drain_ordered_and_no_more() {
+fn drain_cancels_only_moves_from_earlier_drains() {
     let mut group = with_worker();
     group.acquire("j1");
     let drain = |then| Operation::Drain { within: Millis::hours(1), then };
@@ -534,13 +534,13 @@ fn a_drain_takes_back_what_an_earlier_drain_ordered_and_no_more() {
 }
 
 #[test]
-fn a_job_that_began_after_a_return_is_not_suspected_of_what_that_found() {
+fn job_started_after_a_return_is_not_suspected_of_its_residue() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     group.report("w1");
     group.report("w2");
     let (first, epoch) = group.acquire("j1");
-    group.give_back(&first, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("its holder returns it");
     let (second, _) = group.acquire("j2");
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
     group.report_with(&first.name, receipt).expect("it is clean itself");
@@ -562,21 +562,21 @@ fn half_of_the_voters_are_no_majority() {
 }
 
 #[test]
-fn a_bounded_number_of_marks_is_kept_and_the_disputed_one_among_them() {
+fn mark_limit_never_evicts_the_disputed_mark() {
     let mut group = with_worker();
-    let go_on = |group: &mut Group| {
+    let add_marks = |group: &mut Group| {
         for _ in 0..limits::DIGEST_MARKS_MAX + 3 {
             group.now += limits::DIGEST_MARK_EVERY.0;
             group.ok(Command::Tick);
         }
         assert_eq!(group.state.marks.len(), limits::DIGEST_MARKS_MAX);
     };
-    go_on(&mut group);
+    add_marks(&mut group);
     let mark = group.state.newest_mark().expect("there is one");
     for replica in [1, 2] {
         let digest = Digest([replica as u8; 16]);
         group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest });
     }
-    go_on(&mut group);
+    add_marks(&mut group);
     assert!(group.state.marks.get(&mark).is_some());
 }

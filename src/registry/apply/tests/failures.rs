@@ -7,7 +7,7 @@ use crate::failure_policy::{FaultRules, bounds};
 use crate::limits;
 use crate::refusal::RefusalCode;
 
-fn keyed(job: &str, key: &str, wait: Millis) -> Command {
+fn acquire_with_key(job: &str, key: &str, wait: Millis) -> Command {
     let Command::AcquireWorker(mut acquire) = acquire(job, wait) else { unreachable!("it is an acquire") };
     acquire.job_labels = [("job-key".into(), key.into())].into();
     Command::AcquireWorker(acquire)
@@ -23,20 +23,20 @@ fn group(job_key_workers: u32) -> Group {
 }
 
 /// Has a job with this key declare the worker broken, and then resumes the worker.
-fn dirty(group: &mut Group, key: &str) {
-    let Outcome::Granted(grant) = group.ok(keyed(&format!("job-{key}"), key, Millis(0))) else { panic!("not granted") };
-    group.give_back(&grant.worker, grant.epoch, JobOutcome::Broken).expect("it is held");
+fn dirty_worker(group: &mut Group, key: &str) {
+    let Outcome::Granted(grant) = group.ok(acquire_with_key(&format!("job-{key}"), key, Millis(0))) else { panic!("not granted") };
+    group.return_worker(&grant.worker, grant.epoch, JobOutcome::Broken).expect("it is held");
     group.report("w1");
     group.operate("w1", Operation::Resume);
     group.report("w1");
 }
 
 #[test]
-fn a_pool_has_a_bounded_number_of_job_keys_and_goes_on() {
+fn job_keys_per_pool_are_limited_and_expire() {
     let mut group = group(2);
     let pool = PoolId::from("ci");
     for number in 0..limits::JOB_KEYS_PER_POOL_MAX + 3 {
-        dirty(&mut group, &format!("k{number}"));
+        dirty_worker(&mut group, &format!("k{number}"));
     }
     assert_eq!(group.state.job_keys_of(&pool), limits::JOB_KEYS_PER_POOL_MAX);
     assert!(group.state.job_key(&(pool.clone(), "k0".into())).is_some(), "those that are known go on counting");
@@ -44,7 +44,7 @@ fn a_pool_has_a_bounded_number_of_job_keys_and_goes_on() {
     group.wait(limits::TRIM_SLACK.plus(Millis::secs(1)));
     assert_eq!(group.state.job_keys_of(&pool), 0, "log time trims them");
     assert_eq!(group.run(Command::Trim { table: TrimTable::JobKeys }), Err(Refusal::NothingOwed));
-    dirty(&mut group, "late");
+    dirty_worker(&mut group, "late");
     assert_eq!(group.state.job_keys_of(&pool), 1);
 }
 
@@ -55,7 +55,7 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     group.checked = false;
     let many = 2 * limits::GRANTS_PER_ENTRY_MAX + 20;
     for number in 0..many {
-        group.ok(keyed(&format!("w{number}"), "nightly", Millis::mins(30)));
+        group.ok(acquire_with_key(&format!("w{number}"), "nightly", Millis::mins(30)));
     }
     group.ok(acquire("last", Millis::mins(30)));
     // Block the key while its jobs are waiting.
@@ -66,7 +66,7 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     let granted = group.row("w2").lease().map(|lease| (lease.job.clone(), lease.epoch)).expect("the first has it");
     assert_eq!(granted.0, "w0".into());
     let id = worker("w2");
-    group.give_back(&id, granted.1, JobOutcome::Broken).expect("it is held");
+    group.return_worker(&id, granted.1, JobOutcome::Broken).expect("it is held");
     assert!(group.state.job_key(&(PoolId::from("ci"), "nightly".into())).is_some_and(|row| row.blocked.is_some()));
     group.report("w2");
     group.operate("w2", Operation::Resume);
@@ -83,16 +83,16 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
 }
 
 #[test]
-fn a_pool_that_blocks_no_key_counts_none() {
+fn no_strikes_are_recorded_if_blocking_is_disabled() {
     let mut group = group(0);
-    dirty(&mut group, "k");
+    dirty_worker(&mut group, "k");
     assert_eq!(group.state.job_keys_of(&PoolId::from("ci")), 0);
 }
 
 #[test]
-fn rows_and_job_keys_of_deleted_pools_count_among_the_endings_of_an_entry() {
+fn deleted_pools_share_one_removal_budget_per_entry() {
     let mut group = group(2);
-    dirty(&mut group, "k");
+    dirty_worker(&mut group, "k");
     group.operate("w1", Operation::Retire { now: false });
     group.ok(Command::CreatePool { pool: "other".into(), spec: Box::default(), actor: "test".into() });
     group.checked = false;
@@ -111,17 +111,17 @@ fn rows_and_job_keys_of_deleted_pools_count_among_the_endings_of_an_entry() {
 }
 
 #[test]
-fn a_key_that_cannot_be_a_rows_name_is_refused() {
+fn invalid_job_key_is_refused() {
     let mut group = group(1);
     for key in ["a\0b".to_owned(), "k".repeat(limits::ID_BYTES_MAX + 1)] {
-        let refused = group.run(keyed("j", &key, Millis(0))).expect_err("it is refused");
+        let refused = group.run(acquire_with_key("j", &key, Millis(0))).expect_err("it is refused");
         assert_eq!(refused.code(), RefusalCode::Invalid);
     }
-    group.ok(keyed("j", "", Millis(0)));
+    group.ok(acquire_with_key("j", "", Millis(0)));
 }
 
 #[test]
-fn rules_out_of_bounds_are_all_named() {
+fn all_invalid_fault_rules_are_reported() {
     let rules = FaultRules {
         job_key: "".into(),
         job_key_workers: bounds::STRIKES_MAX + 1,

@@ -28,7 +28,7 @@ fn group(level: u32) -> Group {
 
 fn run(group: &mut Group, job: &str, outcome: JobOutcome) {
     let (id, epoch) = group.acquire(job);
-    group.give_back(&id, epoch, outcome).expect("it is held");
+    group.return_worker(&id, epoch, outcome).expect("it is held");
     group.report("w");
 }
 
@@ -84,7 +84,7 @@ fn a_described_job_has_its_name_and_result_and_its_worker_is_not_blamed() {
         group.ok(describe(secret, "build (1)"));
         group.reload();
         let (worker, outcome) = (id.clone(), JobOutcome::Success);
-        let give_back = |job: &str| Command::BeginReturn {
+        let return_worker = |job: &str| Command::BeginReturn {
             worker: worker.clone(),
             job: job.into(),
             epoch,
@@ -92,8 +92,8 @@ fn a_described_job_has_its_name_and_result_and_its_worker_is_not_blamed() {
             outcome,
             exit_code: None,
         };
-        assert!(group.run(give_back("first")).is_err());
-        group.ok(give_back(if result == "failed" { "runner" } else { "build (1)" }));
+        assert!(group.run(return_worker("first")).is_err());
+        group.ok(return_worker(if result == "failed" { "runner" } else { "build (1)" }));
         assert!(matches!(group.run(describe(secret, "late")), Err(Refusal::LeaseEnded { .. })));
         group.report("w");
         let job = &ended(&group)[0];

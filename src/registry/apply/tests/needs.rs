@@ -46,7 +46,7 @@ fn who_wants_several_or_this_very_worker_waits_in_vain_without_them() {
     let (first, epoch) = group.acquire("j1");
     group.run(wanting("pair", 2)).expect("it waits");
     assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)], "the free worker is kept for it");
-    group.give_back(&first, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("it is held");
     group.report(&first.name);
     assert!(needs(&group).is_empty(), "it has both");
     group.run(wanting("trio", 3)).expect("it waits");

@@ -97,7 +97,7 @@ fn who_has_leased_a_worker_since_the_backup_is_told_of_the_restore() {
     let (id, epoch) = group.acquire("j");
     group.state = backup;
     group.restore();
-    let back = group.give_back(&id, epoch, JobOutcome::Success).expect_err("the lease is lost");
+    let back = group.return_worker(&id, epoch, JobOutcome::Success).expect_err("the lease is lost");
     assert_eq!(back.code(), RefusalCode::StaleLease);
     assert!(back.to_string().contains("unknown here, as after a restore"), "{back}");
     // Its agent still has the job, and stops it before the worker is leased again.
@@ -134,7 +134,7 @@ fn a_lease_whose_agent_stays_away_ends() {
 fn no_worker_is_offered_before_the_new_cluster_has_cleaned_it() {
     let mut group = group(&["w1", "w2"]);
     let (id, epoch) = group.acquire("j");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
     group.restore();
     assert_eq!(["w1", "w2"].map(|name| group.kind(name)), [StateKind::Lost; 2], "one was free, one being cleaned");
     let refused = group.run(acquire("k", Millis(0))).map_err(|refusal| refusal.code());

@@ -76,7 +76,7 @@ impl Simulation {
         let name = format!("w{number}");
         if number < self.busy && self.group.kind(&name) == StateKind::Available {
             let epoch = self.group.lease(&name, &[]).unwrap();
-            self.group.give_back(&worker(&name), epoch, JobOutcome::Success).unwrap();
+            self.group.return_worker(&worker(&name), epoch, JobOutcome::Success).unwrap();
         }
         if self.group.kind(&name) == StateKind::Cleaning {
             let mut receipt = self.group.healthy_receipt(&name);

@@ -17,7 +17,7 @@ impl Group {
     fn job(&mut self, name: &str, outcome: JobOutcome) {
         let epoch = self.lease(name, &[]).unwrap();
         self.now += 1_000;
-        self.give_back(&worker(name), epoch, outcome).unwrap();
+        self.return_worker(&worker(name), epoch, outcome).unwrap();
         self.report(name);
     }
 
@@ -40,7 +40,7 @@ impl Group {
     fn block_key(&mut self, labels: &[(&str, &str)]) {
         for name in ["w0", "w1", "w2"] {
             let epoch = self.lease(name, labels).unwrap();
-            self.give_back(&worker(name), epoch, JobOutcome::Broken).unwrap();
+            self.return_worker(&worker(name), epoch, JobOutcome::Broken).unwrap();
             self.report(name);
             self.operate(name, Operation::Resume);
             self.report(name);
@@ -50,7 +50,7 @@ impl Group {
     fn is_blocked(&mut self, labels: &[(&str, &str)]) -> bool {
         match self.lease("w0", labels) {
             Ok(epoch) => {
-                self.give_back(&worker("w0"), epoch, JobOutcome::Success).unwrap();
+                self.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
                 self.report("w0");
                 false
             }
@@ -154,7 +154,7 @@ fn a_lease_that_started_nothing_counts_neither_for_nor_against_the_worker() {
 fn not_started_is_refused_below_its_feature_level() {
     let mut group = Group::with_workers();
     let (id, epoch) = group.acquire("job");
-    let refused = group.give_back(&id, epoch, JobOutcome::NotStarted);
+    let refused = group.return_worker(&id, epoch, JobOutcome::NotStarted);
     assert!(matches!(refused, Err(Refusal::LevelTooLow { needed: limits::AVAILABILITY_LEVEL, .. })), "{refused:?}");
 }
 
@@ -203,7 +203,7 @@ fn advisory_declarations_keep_a_worker_that_passes_its_checks() {
             let announcements =
                 |group: &Group| group.events.iter().filter(|it| it.fact.name() == "WorkerDeclared").count();
             let epoch = group.lease(name, &MOBILE).unwrap();
-            group.give_back(&worker(name), epoch, outcome).unwrap();
+            group.return_worker(&worker(name), epoch, outcome).unwrap();
             let at_return = announcements(&group);
             assert_eq!(group.row(name).cleaning().unwrap().stop_only, None, "the whole plan runs");
             group.report_with(name, Receipt { declared, ..group.receipt(name) }).unwrap();
@@ -214,7 +214,7 @@ fn advisory_declarations_keep_a_worker_that_passes_its_checks() {
     assert!(!group.is_blocked(&MOBILE));
 
     let epoch = group.lease("w0", &[]).unwrap();
-    group.give_back(&worker("w0"), epoch, JobOutcome::Broken).unwrap();
+    group.return_worker(&worker("w0"), epoch, JobOutcome::Broken).unwrap();
     let mut receipt = group.receipt("w0");
     receipt.measures.disk_free_bytes = Some(1);
     group.report_with("w0", receipt).unwrap();

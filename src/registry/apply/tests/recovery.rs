@@ -20,7 +20,7 @@ fn group() -> Group {
 /// A job ends well, and the worker is found with files left behind. When it is tried again, if it is.
 fn fails(group: &mut Group, job: &str) -> Option<Millis> {
     let (id, epoch) = group.acquire(job);
-    group.give_back(&id, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
     let mut receipt = group.receipt("w1");
     let files = receipt.steps.iter_mut().find(|step| &*step.name == "files").expect("the default plan has it");
     files.observed = false;

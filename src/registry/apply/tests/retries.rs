@@ -252,7 +252,7 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
 fn a_refused_return_is_told_each_time_what_superseded_it() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     let (secret, outcome) = (SecretHash([1; 32]), JobOutcome::Success);
     let back = Command::BeginReturn { worker: id.clone(), job: "j1".into(), epoch, secret, outcome, exit_code: None };
     let stale = Command::BeginReturn {
@@ -273,7 +273,7 @@ fn a_refused_return_is_told_each_time_what_superseded_it() {
     group.report(cleaned);
     for job in ["j2", "j3"] {
         let (id, epoch) = group.acquire(job);
-        group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+        group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     }
     group.reload();
     for ((mark, command), answer) in asked.iter().zip(&answers) {

@@ -161,10 +161,10 @@ fn a_worker_that_a_neighbours_job_may_have_soiled_is_cleaned_before_both_are_lea
     let mut group = Group::with_workers();
     let (first, held) = group.acquire("first");
     let (second, epoch) = group.acquire("second");
-    group.give_back(&second, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&second, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report(&second.name);
     waits(&mut group, several("pair", 2));
-    group.give_back(&first, held, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, held, JobOutcome::Success).expect("its holder returns it");
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
     group.report_with(&first.name, receipt).expect("it is clean itself");
     let kinds = |group: &Group| (group.kind(&first.name), group.kind(&second.name));

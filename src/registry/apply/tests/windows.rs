@@ -86,7 +86,7 @@ fn who_waited_long_for_several_workers_is_told_of_them() {
     let mark = named(&group, "r", 0);
     group.marked(mark.clone(), pair(Millis::mins(30))).expect("it waits");
     group.now += Millis::mins(10).0;
-    group.give_back(&first, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report(&first.name);
     let answer = group.marked(mark, pair(Millis::mins(30)));
     assert!(matches!(&answer, Ok(Outcome::GrantedAll(grants)) if grants.len() == 2), "{answer:?}");
