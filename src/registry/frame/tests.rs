@@ -1,4 +1,4 @@
-//! Frames and their requests, to bytes and back.
+//! Tests the encoding and decoding of frames and requests.
 
 use super::*;
 use crate::id::{SecretHash, SessionId, Token};
@@ -74,7 +74,7 @@ fn names_that_requests_have_in_common_are_one_text() {
     let (worker, job, epoch) = (WorkerId::new("ci", "w1"), "j".into(), Token(1 << 50));
     let (secret, outcome, exit_code) = (SecretHash([1; 32]), JobOutcome::Broken, Some(200));
     let back = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code };
-    // Names in one place take turns.
+    // Names that map to the same cache slot evict each other.
     let requests = vec![acquire("one"), acquire("one"), acquire("ond!"), acquire("one"), Request::unmarked(back)];
     let frame = Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests };
     let read = Frame::decode(&frame.encode()).unwrap();

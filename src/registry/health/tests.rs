@@ -1,4 +1,4 @@
-//! Bounds and margins, by examples and against a model of their own.
+//! Tests thresholds and recovery margins, with examples and against an independent model.
 
 use super::measure::Side;
 use super::*;
@@ -15,7 +15,7 @@ fn healthy() -> Measures {
     }
 }
 
-/// Thresholds that bound this measure alone.
+/// Returns thresholds in which only `measure` has a bound.
 fn only(measure: Measure, bound: u64, margin: u32) -> Thresholds {
     let mut t = Thresholds {
         disk_free_bytes_min: None,
@@ -123,10 +123,10 @@ fn a_stricter_bound_can_be_met() {
     assert_eq!([least.stricter(2_000, 0), Side::AtMost.stricter(7, 0)], [2_000, 7], "no margin changes nothing");
 }
 
-/// The same rule in another form, for one measure: which of the three ranges a value is in.
+/// An independent model of the margin rule for one measurement. Returns `true` if `value` fails.
 fn model(at_least: bool, bound: u64, margin: u64, value: u64, unwell: bool) -> bool {
     let (value, bound) = (i128::from(value), i128::from(bound));
-    // Thousandths of the way by which the value is on the good side of the bound.
+    // The distance by which the value is on the passing side of the bound, in thousandths.
     let ahead = if at_least { (value - bound) * 1_000 } else { (bound - value) * 1_000 };
     ahead < if unwell { bound * i128::from(margin) } else { 0 }
 }

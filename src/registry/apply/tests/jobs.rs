@@ -1,4 +1,4 @@
-//! Ended jobs and visits: what is noted, and for how long.
+//! Tests what is recorded about ended jobs and visits, and for how long.
 
 use super::accounts::create;
 use super::{Group, worker};
@@ -15,7 +15,7 @@ use crate::selector::Labels;
 use crate::time::Millis;
 use crate::worker::StateKind;
 
-/// One free worker, `w`, on which any number of jobs may fail.
+/// Creates a cluster with one free worker, `w`, and quarantine disabled.
 fn group(level: u32) -> Group {
     let mut spec = PoolSpec::default();
     spec.faults.worker_jobs = 0;
@@ -32,7 +32,7 @@ fn run(group: &mut Group, job: &str, outcome: JobOutcome) {
     group.report("w");
 }
 
-/// As the durable copy has them, the newest first.
+/// Returns the ended jobs in durable storage, newest first.
 fn ended(group: &Group) -> Vec<EndedJob> {
     let rows = group.rows.iter().filter(|(key, _)| key[0] == Table::Job as u8);
     rows.map(|(key, value)| decode_ended_job(key, value).expect("a job").1).collect()

@@ -1,4 +1,4 @@
-//! What needs a person, and what passes by itself.
+//! Tests which problems are reported as needing an operator's attention.
 
 use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};

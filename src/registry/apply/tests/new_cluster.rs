@@ -1,4 +1,4 @@
-//! A new cluster goes on from the state of one that is gone.
+//! Tests restoring a new cluster from the state of a lost one.
 
 use super::accounts::create;
 use super::*;
@@ -9,7 +9,7 @@ use crate::limits;
 use crate::refusal::RefusalCode;
 use crate::worker::{Cause, Then, WorkerState};
 
-/// Between the backup and its restore.
+/// The time between the backup and its restore.
 const SINCE: Millis = Millis::hours(2);
 
 fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
@@ -18,7 +18,7 @@ fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
 }
 
 impl Group {
-    /// The state is restored after a while.
+    /// Restores the state into a new cluster, [`SINCE`] after its last entry.
     fn restore(&mut self) {
         let new = new_cluster(&self.state, self.now + SINCE.0);
         renew(&mut self.state, &new).expect("the clock goes forward");
@@ -27,7 +27,7 @@ impl Group {
         self.ok(Command::Tick);
     }
 
-    /// The agent opens a session and names these epochs, as one does that has kept its folder.
+    /// Opens a session in which the agent reports these epochs, as it would if it kept its state directory.
     fn come_back(&mut self, workers: &[(&str, Option<Token>)]) {
         self.incarnation += 1;
         let presence = |(name, epoch): &(&str, Option<Token>)| WorkerPresence {
@@ -60,7 +60,7 @@ impl Group {
     }
 }
 
-/// Workers of one agent, all Available.
+/// Creates a cluster in which these workers belong to one agent and are all Available.
 fn group(workers: &[&str]) -> Group {
     let mut group = Group::new(PoolSpec::default());
     let labelled: Vec<_> = workers.iter().map(|name| (*name, Labels::new())).collect();
@@ -100,7 +100,7 @@ fn who_has_leased_a_worker_since_the_backup_is_told_of_the_restore() {
     let back = group.return_worker(&id, epoch, JobOutcome::Success).expect_err("the lease is lost");
     assert_eq!(back.code(), RefusalCode::StaleLease);
     assert!(back.to_string().contains("unknown here, as after a restore"), "{back}");
-    // Its agent still has the job, and stops it before the worker is leased again.
+    // The agent still has the job, and stops it before the worker is leased again.
     group.come_back(&[("w1", Some(epoch))]);
     assert!(group.row("w1").cleaning().is_some_and(|cleaning| cleaning.run > epoch), "{:?}", group.row("w1"));
 }
@@ -151,7 +151,7 @@ fn requests_from_before_are_too_old_and_nothing_else_is_remembered() {
     let (done, waits) = (numbered(&group, 1, 0), numbered(&group, 2, 0));
     group.marked(done.clone(), acquire("j", Millis(0))).expect("a worker is free");
     group.marked(waits, acquire("k", Millis::mins(30))).expect("it waits");
-    // The latest that any request may be done.
+    // The latest `not_after` that any request to the old cluster can have.
     let latest = LogTime(group.now) + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX).plus(SINCE);
     group.restore();
     assert_eq!((group.state.waiters().count(), group.state.outcomes_count()), (0, 0));
@@ -206,13 +206,13 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
         Command::Operate { worker: worker(name), operation: Operation::Cordon, actor, reason, etag }
     };
     let backup = group.state.clone();
-    // The backup has none of this.
+    // These changes are made after the backup and are lost.
     group.ok(describe("ci", "seen", None));
     group.ok(create());
     group.ok(cordon("w1", None));
     group.state = backup;
     group.restore();
-    // The same number of changes leads to other etags.
+    // The same number of changes in the new cluster must lead to different etags.
     group.ok(describe("ci", "other", None));
     group.ok(create());
     group.come_back(&[("w1", None), ("new", None)]);
@@ -253,7 +253,7 @@ fn a_clock_that_is_behind_is_refused() {
     assert_eq!(group.state.digest(), before);
 }
 
-/// How long it is until each deadline that a worker has beside that of its lease.
+/// Returns the time remaining until each worker deadline, other than lease expiry.
 fn left(group: &Group) -> Vec<Millis> {
     let mut ends = Vec::new();
     for worker in group.state.workers() {

@@ -12,7 +12,7 @@ use crate::pool::PoolSpec;
 use crate::time::Millis;
 use crate::worker::{StateKind, WorkerState};
 
-/// The simulation advances by this much at a time.
+/// The time by which the simulation advances in each step.
 const STEP: Millis = Millis::secs(10);
 
 /// Changes a healthy receipt into one that shows a fault.
@@ -39,7 +39,7 @@ fn probed_spec() -> PoolSpec {
     spec
 }
 
-/// A pool whose agents report at once, and whose first `busy` workers get a job whenever they are free.
+/// A simulated pool whose agents report immediately, and whose first `busy` workers get a job whenever they are free.
 struct Simulation {
     group: Group,
     workers: usize,

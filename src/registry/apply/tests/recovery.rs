@@ -1,4 +1,4 @@
-//! Retries out of Maintenance: a worker that recovers and fails again must not begin anew for ever.
+//! Tests retries out of Maintenance, including that a worker which keeps recovering and failing is not retried forever.
 
 use super::*;
 use crate::event::Fact;
@@ -7,7 +7,7 @@ use crate::limits;
 use crate::plan::{CheckOutcome, CheckReceipt, Probe, ProbeAction};
 use crate::worker::WorkerState;
 
-/// A pool of one worker that gets one run to come clean.
+/// Creates a pool with one worker and a single cleaning attempt.
 fn group() -> Group {
     let mut spec = PoolSpec::default();
     spec.cleaning.attempts = 1;
@@ -17,7 +17,7 @@ fn group() -> Group {
     group
 }
 
-/// A job ends well, and the worker is found with files left behind. When it is tried again, if it is.
+/// Runs a successful job whose cleaning then finds leftover files. Returns the delay until the retry, if there is one.
 fn fails(group: &mut Group, job: &str) -> Option<Millis> {
     let (id, epoch) = group.acquire(job);
     group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
@@ -58,7 +58,7 @@ fn the_waits_double_to_an_hour_before_an_operator_is_asked() {
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60].map(Millis::mins));
 }
 
-/// A pool with a probe. The receipts of this group have none, so it fails.
+/// Returns the settings of a pool with one probe. The fixture's receipts omit probes, so it always fails.
 fn with_probe() -> PoolSpec {
     let mut spec = PoolSpec::default();
     spec.cleaning.attempts = 1;
@@ -116,7 +116,7 @@ fn of_a_probe_that_is_named_twice_the_worse_word_counts() {
 #[test]
 fn workers_of_a_suspended_probe_are_retried_in_bounded_entries() {
     let mut group = Group::new(with_probe());
-    // More than half of so many are more than one answer of `due`.
+    // Use enough workers that half of them exceed what one call of `due` returns.
     let names: Vec<_> = (0..2 * limits::DUE_MAX + 20).map(|number| format!("w{number}")).collect();
     let workers: Vec<_> = names.iter().map(|name| (name.as_str(), Labels::new())).collect();
     group.checked = false;

@@ -1,5 +1,5 @@
-//! Requests that are sent again: every retry has the first answer and its revision, and copies that were turned away
-//! without an answer leave at most one to be done.
+//! Tests retried requests. Every retry gets the original response and its revision, and a request whose earlier copies
+//! were rejected without a record executes at most once.
 
 use super::{Group, acquire, named, numbered, worker};
 use crate::command::{Command, Operation};
@@ -19,7 +19,7 @@ fn retry(mark: &RequestMark) -> RequestMark {
     RequestMark { retry: true, ..mark.clone() }
 }
 
-/// How often the last entries lent a worker.
+/// Returns the number of leases granted so far.
 fn leases(group: &Group) -> u64 {
     group.state.statistics(&"ci".into()).map_or(0, |figures| figures.leases)
 }
@@ -120,7 +120,7 @@ fn several_requests_of_one_entry_are_told_apart() {
     assert_eq!(group.repeated, [(1, first)].into());
 }
 
-/// Asks until it is answered, and then again: one lease, whatever was said before.
+/// Sends a request and then further copies of it, and asserts that exactly one lease is granted.
 fn is_done_once(group: &mut Group, mark: &RequestMark) {
     let before = leases(group);
     let first = group.marked(retry(mark), acquire("j1", Millis(0)));
@@ -208,7 +208,7 @@ fn a_copy_whose_window_is_too_long_leaves_the_request_to_be_done_once() {
 fn a_cancel_turned_away_is_not_recorded_as_refused() {
     let mut group = ready();
     let asked = named(&group, "cancel", 0);
-    // Until then, what is cancelled would have to be remembered: longer than anything is.
+    // The cancellation would have to be stored until this time, which exceeds the longest window.
     let until = group.state.log_time() + Millis::mins(15);
     let cancel = || Command::CancelAcquire { request: RequestId::Named("early".into()), not_after: until };
     for copy in [asked.clone(), retry(&asked)] {
@@ -227,7 +227,7 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
     let mut group = ready();
     let first = named(&group, "r", 0);
     let granted = group.marked(first.clone(), acquire("j1", Millis(0)));
-    // Renewed, so that the row is kept for the retry's sake alone.
+    // Renew the lease, so that only the retry keeps the row alive.
     let Ok(Outcome::Granted(Grant { worker, epoch, .. })) = granted else { panic!("a worker is free") };
     group
         .ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret: SecretHash([1; 32]), ttl: None }] });
@@ -268,7 +268,7 @@ fn a_refused_return_is_told_each_time_what_superseded_it() {
     let at = group.state.revision();
     assert!(matches!(&answers[0], Err(Refusal::LeaseEnded { end: Some(_), .. })), "{answers:?}");
     assert!(matches!(&answers[1], Err(Refusal::StaleLease { .. })), "{answers:?}");
-    // The worker goes on and forgets that lease.
+    // Run further leases, so that the worker no longer has the record of the first.
     let cleaned = if group.kind("w1") == StateKind::Cleaning { "w1" } else { "w2" };
     group.report(cleaned);
     for job in ["j2", "j3"] {

@@ -1,4 +1,4 @@
-//! Acquires of several workers beside those of one: what is kept for them, and when it is not.
+//! Tests when workers are reserved for multi-worker acquires, and when they are released to single-worker acquires.
 
 use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
@@ -18,14 +18,14 @@ fn several(job: &str, count: u32) -> Command {
     Command::AcquireWorkers { acquire, count }
 }
 
-/// The same of workers with the label `gpu`.
+/// Builds an acquire for `count` workers with the label `gpu`.
 fn several_with_gpu(job: &str, count: u32) -> Command {
     let Command::AcquireWorkers { mut acquire, count } = several(job, count) else { unreachable!("it wants several") };
     acquire.selector = Selector::new(vec![Requirement { key: "gpu".into(), condition: Condition::Exists }]);
     Command::AcquireWorkers { acquire, count }
 }
 
-/// An acquire that has to wait.
+/// Applies an acquire that must be queued, and returns its waiter.
 fn waits(group: &mut Group, command: Command) -> WaiterId {
     match group.ok(command) {
         Outcome::Queued { waiter, .. } => waiter,
@@ -33,7 +33,7 @@ fn waits(group: &mut Group, command: Command) -> WaiterId {
     }
 }
 
-/// Whether an acquire is refused that cannot wait.
+/// Returns `true` if an acquire that does not wait is refused for lack of workers.
 fn finds_none(group: &mut Group) -> bool {
     let refused = group.run(acquire("now", Millis(0))).map_err(|refusal| refusal.code());
     refused == Err(RefusalCode::NoAvailableWorker)
@@ -68,11 +68,11 @@ fn nothing_is_kept_for_more_workers_than_are_in_use() {
     waits(&mut group, several("trio", 3));
     assert_eq!(group.acquire("first").0, worker("w1"), "there are two workers");
     assert_eq!(crate::due(&group.state), [], "and it is no less in use than before");
-    // With a third its turn has come.
+    // With a third worker the acquire can be satisfied, so it starts reserving workers.
     group.open(&[("w1", Labels::new()), ("w2", Labels::new()), ("w3", Labels::new())]);
     waits(&mut group, acquire("next", LONG));
     assert!(finds_none(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
-    // And is over again with the third.
+    // Without the third worker it cannot be satisfied, so its reservations are released.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
     group.settle();
@@ -131,7 +131,7 @@ fn grants_that_are_pending_are_made_by_their_own_command() {
     let gone = waits(&mut group, acquire("gone", LONG));
     waits(&mut group, acquire("next", LONG));
     waits(&mut group, acquire("last", LONG));
-    // Three are left, and `w2` need not be kept any longer.
+    // Only three workers remain in service, so `w2` no longer needs to be reserved.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
     group.ok(Command::DropWaiter { waiter: gone });

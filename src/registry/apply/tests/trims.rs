@@ -1,4 +1,4 @@
-//! Trims: when they are due, and which rows they remove.
+//! Tests when trims are due and which rows they remove.
 
 use super::{Group, acquire, numbered};
 use crate::command::{Command, TrimTable};
@@ -36,7 +36,7 @@ fn only_what_has_ended_is_trimmed_and_many_rows_at_once() {
         [(TrimTable::Outcomes, add_outcome), (TrimTable::Outcomes, add_client), (TrimTable::JobKeys, add_job_key)];
     for (table, add) in kinds {
         let mut group = Group::new(PoolSpec::default());
-        // There will be more job keys than a pool may have.
+        // Disable the checks, because the test adds more job keys than a pool may have.
         group.checked = false;
         let (most, old) = (limits::TRIM_ROWS_MAX, LogTime(100_000));
         let slack_over = old + limits::TRIM_SLACK;

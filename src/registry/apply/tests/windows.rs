@@ -1,4 +1,4 @@
-//! The window of a request: until when it may be done, and for how long its answer is given.
+//! Tests a request's retry window: until when it may execute, and how long its response is kept.
 
 use super::{Group, acquire, named, numbered};
 use crate::command::Command;
@@ -10,7 +10,7 @@ use crate::outcome::{Outcome, PriorState};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::time::{LogTime, Millis};
 
-/// A group with the free workers `w1` and `w2`, which is a second old.
+/// Creates a cluster with the free workers `w1` and `w2`, at one second of log time.
 fn after_a_second() -> Group {
     Group { now: 1_000, ..Group::with_workers() }
 }

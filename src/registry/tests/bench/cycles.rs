@@ -1,13 +1,14 @@
-//! What a cycle (acquire, return, report) costs the registry alone: processor time of one thread, without network, log and disk.
+//! Measures the single-thread CPU time that one cycle (acquire, return, report) costs the registry, excluding network,
+//! log and disk.
 //!
-//! `cargo bench -p remuda-registry --bench cycles -- 60000` plays the leader of a busy cluster for so many cycles. Commands of many
-//! clients share a frame, a worker comes back some frames after it was granted, and rows are taken each second. Encoding is the
-//! leader's work; every replica does the rest.
+//! `cargo bench -p remuda-registry --bench cycles -- 60000` simulates the leader of a busy cluster for that many
+//! cycles. Commands of many clients share a frame, a worker is returned a few frames after its grant, and row changes
+//! are taken once a second. Only the leader encodes frames; every replica does the rest.
 //!
-//! `cargo bench -p remuda-registry --bench cycles -- day` plays a day with a million jobs, and says every four hours how many ended
-//! jobs are kept and how much memory the process has.
+//! `cargo bench -p remuda-registry --bench cycles -- day` simulates a day with a million jobs. Every four simulated
+//! hours it prints the number of stored ended jobs and the memory use of the process.
 //!
-//! The digest at the end is that of the state: builds that did the same work print the same.
+//! The state's digest is printed at the end, so builds that did the same work print the same value.
 
 #[allow(dead_code, reason = "these receipts are not spoilt")]
 mod receipt;
@@ -30,48 +31,48 @@ use remuda_registry::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
-/// Workers, a thousand for each agent.
+/// The number of workers. Each agent serves a thousand.
 const WORKERS: usize = 4_000;
-/// Cycles in a frame: 36 commands.
+/// The number of cycles per frame, which makes 36 commands.
 const FRAME_CYCLES: usize = 12;
-/// Cycles that are between two of their commands: of 256 callers a third each.
+/// The number of cycles waiting at each stage, which is a third of 256 concurrent callers.
 const UNDER_WAY: usize = 84;
-/// Client libraries that the callers share.
+/// The number of client library instances that the callers share.
 const CLIENTS: u64 = 8;
-/// Requests of a client that are not answered yet.
+/// The number of unacknowledged requests per client.
 const UNANSWERED: u64 = 24;
-/// Time between two frames.
+/// The time between frames, in milliseconds.
 const FRAME_MS: u64 = 8;
-/// The same in a day with a million jobs.
+/// The time between frames in the simulated day with a million jobs, in milliseconds.
 const DAY_FRAME_MS: u64 = 86_400_000 * FRAME_CYCLES as u64 / 1_000_000;
-/// Log time moves in ticks of so much.
+/// The granularity of log time, in milliseconds.
 const TICK_MS: u64 = 100;
-/// Rows are taken after so many frames: each second.
+/// The number of frames after which row changes are taken, which is once a second.
 const ROWS_FRAMES: u64 = 125;
-/// Cycles that are measured, where the command line has no other number.
+/// The number of cycles to measure unless the command line gives another.
 const CYCLES: usize = 60_000;
-/// The middle one of so many parts counts, so that a disturbance does not.
+/// The number of samples. Their median is reported, which filters out noise.
 const PARTS: usize = 20;
-/// What the time is spent on.
+/// The names of the phases that are timed.
 const WORK: [&str; 5] = ["encode", "decode", "apply", "rows", "free"];
 
-/// Processor time by [`WORK`].
+/// The CPU time spent in each of the [`WORK`] phases.
 type Spent = [Duration; WORK.len()];
 
-/// A leader's registry, and what its clients and agents have in hand.
+/// A leader's registry, with the leases and runs that its simulated clients and agents hold.
 struct Cluster {
     state: State,
     revision: u64,
-    /// Time between two frames.
+    /// The time between frames, in milliseconds.
     frame_ms: u64,
-    /// Marked requests so far.
+    /// The number of marked requests sent so far.
     requests: u64,
     held: VecDeque<Grant>,
     returned: VecDeque<(WorkerId, Token)>,
-    /// Memory for the changes after the next.
+    /// An empty buffer to reuse for the next batch of row changes.
     spare: Changes,
     spent: Spent,
-    /// What it takes to read the clock, which is not counted.
+    /// The overhead of reading the clock, which is subtracted from each measurement.
     clock: Duration,
 }
 
@@ -79,7 +80,7 @@ fn main() {
     if std::env::args().any(|word| word == "day") {
         return day();
     }
-    // Cargo adds words of its own.
+    // Skip the arguments that Cargo adds.
     let cycles = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(CYCLES);
     let frames = cycles.div_ceil(FRAME_CYCLES * PARTS);
     let mut cluster = Cluster::new(FRAME_MS);
@@ -110,7 +111,7 @@ fn day() {
 }
 
 impl Cluster {
-    /// All workers are clean and free.
+    /// Creates a cluster in which all workers are clean and free.
     fn new(frame_ms: u64) -> Self {
         let (held, returned) = (VecDeque::new(), VecDeque::new());
         let (spare, spent, clock) = (Changes::default(), Spent::default(), clock_time());
@@ -134,14 +135,14 @@ impl Cluster {
         cluster
     }
 
-    /// What so many frames of cycles take.
+    /// Runs `frames` frames and returns the CPU time that they took.
     fn part(&mut self, frames: usize) -> Spent {
         self.spent = Spent::default();
         (0..frames).for_each(|_| self.cycles());
         self.spent
     }
 
-    /// A frame with the next command of each of these cycles, and with what is due.
+    /// Applies one frame with the due commands and the next command of each of its cycles.
     fn cycles(&mut self) {
         let mut requests: Vec<_> = due(&self.state).into_iter().map(Request::unmarked).collect();
         for _ in 0..FRAME_CYCLES {
@@ -161,7 +162,7 @@ impl Cluster {
         self.entry(requests);
     }
 
-    /// Rows of ended jobs that were written since rows were taken last, less those that were deleted.
+    /// Returns the net number of ended-job rows added since row changes were last taken.
     fn new_ended_jobs(&mut self) -> i64 {
         let rows = self.state.take_changes().into_rows();
         rows.iter()
@@ -170,7 +171,7 @@ impl Cluster {
             .sum()
     }
 
-    /// A request as the client library marks it.
+    /// Wraps a command in a request with a mark, as the client library does.
     fn marked(&mut self, command: Command) -> Request {
         let (client, seq) = (self.requests % CLIENTS, self.requests / CLIENTS + 1);
         self.requests += 1;
@@ -184,7 +185,7 @@ impl Cluster {
         Request { mark: Some(mark), command }
     }
 
-    /// The report of a run in which all went well.
+    /// Builds the report of a successful cleaning run.
     fn report(&self, worker: WorkerId, run: Token) -> Request {
         let session = self.state.worker(&worker).and_then(|worker| worker.session).expect("its agent is present");
         let mut receipt = receipt::clean(&CleaningPlan::default(), 1);
@@ -196,7 +197,7 @@ impl Cluster {
         LogTime(self.revision * self.frame_ms / TICK_MS * TICK_MS)
     }
 
-    /// Has a frame encoded, as the leader does it, and applied, as all replicas do it.
+    /// Encodes a frame as the leader does and applies it as every replica does, timing each phase.
     fn entry(&mut self, requests: Vec<Request>) {
         let mut times = vec![processor_time()];
         let mut encoded = EncodedRequests::with_room(requests.len());
@@ -211,7 +212,7 @@ impl Cluster {
         self.revision += 1;
         let applied = apply(&mut self.state, Revision(self.revision), 1, &frame);
         times.push(processor_time());
-        // In a day's play each frame is a second, and its rows are counted.
+        // In the simulated day each frame lasts about a second, and the caller takes and counts its rows.
         let is_time = self.frame_ms == FRAME_MS && self.revision.is_multiple_of(ROWS_FRAMES);
         let taken = is_time.then(|| self.state.swap_changes(std::mem::take(&mut self.spare)));
         let rows = taken.as_ref().map(Changes::rows);
@@ -224,7 +225,7 @@ impl Cluster {
         for (spent, step) in self.spent.iter_mut().zip(times.windows(2)) {
             *spent += (step[1] - step[0]).saturating_sub(self.clock);
         }
-        // Of several trims in a frame the first may use up the rows that an entry deletes.
+        // The first trims in a frame may use up the entry's budget, so later ones can be refused.
         for result in applied.results.into_iter().filter(|result| !matches!(result, Err(Refusal::NothingOwed))) {
             match result.expect("nothing else is refused") {
                 Outcome::Granted(grant) => self.held.push_back(grant),
@@ -240,7 +241,7 @@ fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
 }
 
-/// What lies between two readings of the clock with nothing between them.
+/// Returns the median time between two consecutive readings of the CPU clock.
 fn clock_time() -> Duration {
     let mut times: Vec<_> = (0..1_000).map(|_| (processor_time(), processor_time())).collect();
     times.sort_unstable_by_key(|(one, other)| *other - *one);
@@ -273,7 +274,7 @@ fn opening(agent: usize, workers: &[WorkerId]) -> OpenSession {
     }
 }
 
-/// An acquire of any free worker.
+/// Builds an acquire for any free worker.
 fn acquire(job: u64) -> Command {
     Command::AcquireWorker(Box::new(AcquireWorker {
         pool: pool(),

@@ -1,4 +1,4 @@
-//! A day of a CI fleet with 50 workers, from midnight, by a seed.
+//! Generates one day of jobs, starting at midnight, for a CI fleet with 50 workers. The jobs are determined by a seed.
 //!
 //! | team | jobs |
 //! |---|---|
@@ -22,12 +22,12 @@ pub(crate) const WORKERS: [(&str, u64); 3] = [("std", 36), ("gpu", 4), ("arm", 1
 const X86: &[&str] = &["std", "gpu"];
 const ANY: &[&str] = &["std", "gpu", "arm"];
 
-/// Above 0, up to 1.
+/// Returns a uniform random number in the range (0, 1].
 fn unit(rng: &mut Rng) -> f64 {
     (rng.below(1 << 32) + 1) as f64 / (1_u64 << 32) as f64
 }
 
-/// Log-normal around a median.
+/// Returns a job duration drawn from a log-normal distribution with this median.
 pub(crate) fn length(rng: &mut Rng, median: u64, spread: f64) -> u64 {
     let normal = (-2.0 * unit(rng).ln()).sqrt() * (std::f64::consts::TAU * unit(rng)).cos();
     (((normal * spread).exp() * median as f64) as u64).max(15)
@@ -37,7 +37,7 @@ pub(crate) fn between(rng: &mut Rng, from: u64, until: u64) -> u64 {
     from + rng.below(until - from)
 }
 
-/// When a pipeline comes: in the minutes after one of two times, or at any time of the working day.
+/// Returns a pipeline's arrival time, either shortly after one of two peaks or at any time of the working day.
 fn pushed(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
     if !rng.chance(350) {
         return between(rng, 8 * HOUR, 18 * HOUR + 30 * MIN);
@@ -76,13 +76,13 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
     jobs
 }
 
-/// The median and the longest wait of a team's jobs that came from 8:00 to 19:00.
+/// Returns the median and the longest wait of a team's jobs that arrived between 8:00 and 19:00.
 pub(crate) fn waits(farm: &Farm, team: &str) -> (u64, u64) {
     farm.waits(|job| job.team() == team && (8 * HOUR..19 * HOUR).contains(&job.at))
 }
 
-/// Of these jobs, those that waited for more than a minute: how many there were, and how many of them were told between half and twice
-/// their wait when they came.
+/// Counts the selected jobs that waited for more than a minute, and how many of them got an initial estimate within a
+/// factor of two of their actual wait.
 pub(crate) fn told_well(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
     let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.told)));
     let long: Vec<_> = waited.filter(|(waited, _)| *waited > MIN).collect();

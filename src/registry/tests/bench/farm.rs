@@ -1,6 +1,7 @@
-//! A pool at work on the real registry, second by second: jobs come, wait, run, renew, make way and come again; workers are cleaned.
+//! Simulates a pool on the real registry, one second at a time. Jobs arrive, wait, run, renew, and are preempted and
+//! requeued, and workers are cleaned.
 //!
-//! For tests and benchmarks of who gets the next worker. What it knows of grants and ends it has from events.
+//! Tests and benchmarks of scheduling use it. It learns of grants and lease ends only from events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +21,13 @@ use remuda_registry::{
 
 use super::receipt;
 
-/// Seconds between two renewals of a lease.
+/// The interval between renewals of a lease, in seconds.
 const RENEW_EVERY: u64 = 10;
-/// Seconds that a cleaning takes.
+/// The duration of a cleaning, in seconds.
 const CLEANING: u64 = 3;
 const SECRET: SecretHash = SecretHash([7; 32]);
 
-/// A job, and what became of it. Times are seconds.
+/// A simulated job and its history. All times are in seconds.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Job {
     pub(crate) at: u64,
@@ -37,16 +38,16 @@ pub(crate) struct Job {
     pub(crate) priority: u32,
     pub(crate) count: u32,
     pub(crate) waiter: Option<WaiterId>,
-    /// Each time that it got its workers.
+    /// The times at which the job got its workers.
     pub(crate) starts: Vec<u64>,
-    /// Each time that it had to give them up.
+    /// The times at which the job was preempted.
     pub(crate) made_way: Vec<u64>,
-    /// The wait that it was told to expect when it came.
+    /// The wait that the registry estimated when the job arrived.
     pub(crate) told: Option<u64>,
 }
 
 impl Job {
-    /// Of a team, for one worker of any kind.
+    /// Creates a team's job that needs one worker of any kind.
     pub(crate) fn of(team: &str, at: u64, takes: u64) -> Self {
         Self { at, takes, labels: [("team".into(), team.into())].into(), count: 1, ..Self::default() }
     }
@@ -56,7 +57,7 @@ impl Job {
         self
     }
 
-    /// For a worker of one of these kinds.
+    /// Restricts the job to workers of these kinds.
     pub(crate) fn on(self, kinds: &[&str]) -> Self {
         Self { selector: among("kind", kinds), ..self }
     }
@@ -65,19 +66,19 @@ impl Job {
         self.labels.get("team").map_or("", |team| team)
     }
 
-    /// Until it first got a worker.
+    /// Returns how long the job waited for its first grant, or `None` if it has had none.
     pub(crate) fn waited(&self) -> Option<u64> {
         Some(self.starts.first()? - self.at)
     }
 }
 
-/// `key in (values)`.
+/// Builds the selector `key in (values)`.
 pub(crate) fn among(key: &str, values: &[&str]) -> Selector {
     let condition = Condition::In(values.iter().map(|value| Arc::from(*value)).collect());
     Selector::new(vec![Requirement { key: key.into(), condition }])
 }
 
-/// The settings of a pool that is shared like this, and in which no job is blamed for anything.
+/// Returns the settings of a pool with this sharing configuration and quarantine disabled.
 pub(crate) fn spec(sharing: Sharing) -> PoolSpec {
     let mut spec = PoolSpec { priority_max: 1_000, ..PoolSpec::default() };
     spec.placement.sharing = sharing;
@@ -89,21 +90,21 @@ pub(crate) fn pool() -> PoolId {
     PoolId::from("ci")
 }
 
-/// Is called with the state and the events after each entry.
+/// A callback that receives the state and the events after each entry.
 type Watch = dyn FnMut(&State, &[Event]);
 
-/// The pool `ci`, its jobs and its clock.
+/// A simulation of the pool `ci`, with its jobs and its clock.
 pub(crate) struct Farm {
     pub(crate) state: State,
     pub(crate) now: u64,
-    /// The id of a job is its position.
+    /// All jobs. A job's ID is its index.
     pub(crate) jobs: Vec<Job>,
     pub(crate) watch: Box<Watch>,
-    /// Jobs that come are told what to expect.
+    /// Whether to record a wait estimate for each arriving job.
     pub(crate) tells: bool,
-    /// Seconds of workers that were free while somebody waited.
+    /// The total worker-seconds for which workers were free while jobs waited.
     pub(crate) free: u64,
-    /// What is to happen, by its second.
+    /// The scheduled actions, ordered by time.
     plan: BTreeSet<(u64, Next)>,
     kinds: Vec<(String, u64)>,
     incarnation: u64,
@@ -118,7 +119,8 @@ enum Next {
 }
 
 impl Farm {
-    /// So many clean workers of each kind, named `KIND-NUMBER`. Each kind has an agent and a host of its name.
+    /// Creates a pool with the given number of clean workers of each kind, named `KIND-NUMBER`. Each kind has its own
+    /// agent and host, named after it.
     pub(crate) fn new(spec: PoolSpec, kinds: &[(&str, u64)]) -> Self {
         let mut farm = Self {
             state: State::new(),
@@ -138,12 +140,12 @@ impl Farm {
         for (kind, _) in kinds {
             farm.connect(kind, kind);
         }
-        // Past the grace of the first leader.
+        // Run past the first leader's grace period.
         farm.run_until(10);
         farm
     }
 
-    /// The agent of a kind opens a session, and says that its workers are of the kind `label`.
+    /// Opens a session for the agent of `kind`, which reports its workers with the kind `label`.
     pub(crate) fn connect(&mut self, kind: &str, label: &str) {
         let count = self.kinds.iter().find(|(name, _)| name == kind).expect("there is such a kind").1;
         let presence = |number| WorkerPresence {
@@ -168,7 +170,7 @@ impl Farm {
         })));
     }
 
-    /// Adds a job that comes at its time, or at once where that has passed. Returns its number.
+    /// Schedules a job for its arrival time, or for the next second if that has passed. Returns the job's index.
     pub(crate) fn add(&mut self, mut job: Job) -> usize {
         job.at = job.at.max(self.now + 1);
         self.plan.insert((job.at, Next::Acquire(self.jobs.len())));
@@ -208,7 +210,7 @@ impl Farm {
         self.entry(vec![command]).remove(0)
     }
 
-    /// The acquire of a job.
+    /// Builds the acquire command for a job.
     pub(crate) fn acquire(&self, number: usize, wait: Millis) -> Command {
         let Job { labels, selector, name, priority, count, .. } = self.jobs[number].clone();
         let (job, holder) = (number.to_string().into(), "farm".into());
@@ -221,7 +223,7 @@ impl Farm {
         }
     }
 
-    /// The whole queue in the order of its places.
+    /// Returns all waiters in queue order.
     pub(crate) fn queue(&self) -> Vec<Wanting> {
         let count = |job: &str| self.jobs[job.parse::<usize>().expect("jobs are numbered")].count;
         let mut queue: Vec<_> =
@@ -230,7 +232,7 @@ impl Farm {
         queue
     }
 
-    /// How these jobs stand, as far as they wait.
+    /// Returns the queue status of those of `jobs` that are waiting.
     pub(crate) fn standings(&self, jobs: &[usize]) -> Vec<(usize, Standing)> {
         let queue = self.queue();
         let position =
@@ -249,7 +251,7 @@ impl Farm {
         }
     }
 
-    /// None where the lease or run that it is about is over.
+    /// Builds the command for a scheduled action, or returns `None` if its lease or run has ended.
     fn command(&mut self, next: &Next) -> Option<Command> {
         let (id, token) = match next {
             Next::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
@@ -310,7 +312,8 @@ impl Farm {
         }
     }
 
-    /// The median and the longest wait of some jobs. One that has no worker yet has waited until now.
+    /// Returns the median and the longest wait of the selected jobs. A job that is still waiting counts with its wait
+    /// so far.
     pub(crate) fn waits(&self, of: impl Fn(&Job) -> bool) -> (u64, u64) {
         let waited = |job: &Job| job.waited().unwrap_or(self.now.saturating_sub(job.at));
         let mut waits: Vec<_> = self.jobs.iter().filter(|job| of(job)).map(waited).collect();
@@ -318,7 +321,7 @@ impl Farm {
         (waits[waits.len() / 2], waits[waits.len() - 1])
     }
 
-    /// How much of the pool's time between two seconds each team had, in per cent.
+    /// Returns each team's share of the pool's worker time between `from` and `until`, in percent.
     pub(crate) fn shares(&self, from: u64, until: u64) -> BTreeMap<&str, u64> {
         let mut had = BTreeMap::<_, u64>::new();
         for job in &self.jobs {

@@ -1,13 +1,16 @@
-//! A bench on which commands are applied one entry at a time and everything around an entry is asserted.
+//! A test harness that applies commands one entry at a time and asserts invariants after each.
 //!
-//! It keeps the durable copy that a replica would keep (the rows of `take_changes`), and reads workers back from it: so
-//! every test of the registry is also a test of what reaches the disk.
+//! It maintains the durable storage that a replica would (the rows from `take_changes`) and reads workers back from
+//! there, so every test of the registry also tests what is written to disk.
 //!
-//! Invariants (asserted after every entry)
-//! * `check()` holds.
-//! * An entry whose commands are all refused moves nothing but time, and says nothing: so the digest is what a mere tick at
-//!   that time would have left.
-//! * A frame survives its encoding.
+//! # Invariants
+//!
+//! These are asserted after every entry.
+//!
+//! * `check()` succeeds.
+//! * An entry whose commands are all refused changes nothing but time and emits no events, so it leaves the same digest
+//!   as a tick would.
+//! * A frame survives encoding and decoding.
 
 #![allow(dead_code, reason = "each test target uses its own part")]
 
@@ -28,20 +31,20 @@ use remuda_registry::{
     Request, Revision, SessionId, State, WorkerId, apply, apply_membership, renew,
 };
 
-/// The wall clock of every frame: it must not matter.
+/// The wall-clock time of every frame. It is constant because it must not affect any decision.
 const WALL_MS: u64 = 1_700_000_000_000;
 
-/// What an entry of the log holds.
+/// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// The bytes of a frame.
+    /// An encoded frame.
     Frame(Vec<u8>),
-    /// The voters of a membership.
+    /// A membership change, with the new voters.
     Membership(BTreeSet<ReplicaId>),
 }
 
 impl Content {
-    /// Applies the entry, as a replica that has it in its log.
+    /// Applies the entry as a replica would.
     pub(crate) fn apply(&self, state: &mut State, revision: u64, term: u64) -> Result<(), FrameError> {
         match self {
             Self::Frame(bytes) => drop(apply(state, Revision(revision), term, &Frame::decode(bytes)?)),
@@ -51,25 +54,25 @@ impl Content {
     }
 }
 
-/// A state, its durable copy, its log, and the time.
+/// A state under test, with its durable storage, its log and a simulated clock.
 pub(crate) struct Bench {
     pub(crate) state: State,
-    /// The durable copy.
+    /// The simulated durable storage.
     pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
     pub(crate) revision: u64,
     pub(crate) term: u64,
     pub(crate) now: u64,
-    /// The next frame says that the accumulator stood still.
+    /// Whether the next frame reports that the leader's log clock has paused.
     pub(crate) gap: bool,
-    /// The next entry's stamp and the term in which it was made, where that is not the entry's own.
+    /// Overrides the next frame's term and stamp, to simulate a stamp from another term.
     pub(crate) stamp: Option<(u64, u64)>,
-    /// Every entry: revision, term, content.
+    /// The revision, term and payload of every entry.
     pub(crate) log: Vec<(u64, u64, Content)>,
-    /// Transitions that were made.
+    /// The transitions that have happened.
     pub(crate) taken: BTreeSet<(StateKind, Step)>,
-    /// Transitions that a command could have made on a worker, and did not.
+    /// The transitions that a command targeted but that did not happen.
     pub(crate) denied: BTreeSet<(StateKind, Step)>,
-    /// Whether transitions that were denied are noted.
+    /// Whether to record denied transitions.
     pub(crate) noting: bool,
 }
 
@@ -90,7 +93,7 @@ impl Bench {
         }
     }
 
-    /// Applies one entry.
+    /// Applies one entry with these requests and asserts the invariants.
     pub(crate) fn entry(&mut self, requests: Vec<Request>) -> Applied {
         let (stamp_term, stamp) = self.stamp.take().unwrap_or((self.term, self.now));
         let frame = Frame {
@@ -121,7 +124,7 @@ impl Bench {
         applied
     }
 
-    /// Applies an entry with a membership of these voters.
+    /// Applies a membership entry with these voters.
     pub(crate) fn membership(&mut self, voters: impl IntoIterator<Item = u64>) {
         let voters: BTreeSet<_> = voters.into_iter().map(ReplicaId).collect();
         self.revision += 1;
@@ -131,7 +134,7 @@ impl Bench {
         assert_eq!(self.state.check(), Ok(()), "revision {}", self.revision);
     }
 
-    /// Has a new cluster go on from the state, this long after its last entry. The new log is empty.
+    /// Restores a new cluster from the state, `since` after its last entry. The new cluster's log is empty.
     pub(crate) fn renew(&mut self, since: Millis) {
         let id = ClusterId::from(format!("after-{}", self.revision));
         let wall_ms = self.state.group().wall_ms + since.0;
@@ -156,7 +159,8 @@ impl Bench {
         (applied.results.remove(0), applied.events)
     }
 
-    /// The digest is the sum of all rows' hashes, and `check()` adds them up: so it is enough that no other row changed.
+    /// Asserts that an entry changed nothing but time. The digest is the sum of all row hashes, which `check()`
+    /// verifies, so it is enough that no other row changed.
     fn assert_only_time_moved(&self, before: &Group, changed: &[u8], applied: &Applied, frame: &Frame) {
         let refusals = &applied.results;
         let expected = |table: &u8| {
@@ -172,36 +176,37 @@ impl Bench {
         assert_eq!(applied.events, [], "{refusals:?}, but something happened: {frame:?}");
     }
 
-    /// Writes the changed rows to the durable copy; the tables that they are of.
+    /// Writes the changed rows to durable storage and returns their table tags.
     fn write_rows(&mut self) -> Vec<u8> {
         write(&mut self.state, &mut self.rows)
     }
 
-    /// The workers as their rows on disk say.
+    /// Returns all workers as read from durable storage.
     pub(crate) fn workers(&self) -> BTreeMap<WorkerId, Worker> {
         let range = self.rows.range(vec![Table::Worker as u8]..vec![Table::Worker as u8 + 1]);
         let decode = |value: &Vec<u8>| row::decode_worker(value).expect("a worker's row decodes");
         range.map(|(_, value)| decode(value)).map(|worker| (worker.id.clone(), worker)).collect()
     }
 
-    /// One worker as its row on disk says.
+    /// Returns one worker as read from durable storage.
     pub(crate) fn worker(&self, id: &WorkerId) -> Option<Worker> {
         let value = self.rows.get(&row::worker_key(id))?;
         Some(row::decode_worker(value).expect("a worker's row decodes"))
     }
 
-    /// The state that a restart would load.
+    /// Returns the state that a restart would load.
     pub(crate) fn reloaded(&self) -> State {
         let rows = self.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into()));
         State::load(rows).expect("the rows of a state load")
     }
 
-    /// The state that a replay of the whole log makes. Its durable copy, written after every few entries, is the same.
+    /// Replays the whole log into a new state and returns it. Asserts that writing rows only every few entries gives
+    /// the same storage.
     pub(crate) fn replayed(&self) -> State {
         let (mut state, mut rows) = (State::new(), BTreeMap::new());
         for (revision, term, content) in &self.log {
             content.apply(&mut state, *revision, *term).expect("it was encoded here");
-            // The digest is wanted in between as well, and must not hide what is not written.
+            // Settle the digest between writes too, which must not hide unwritten changes.
             if revision % 3 == 0 {
                 state.settle_digest();
             }
@@ -213,7 +218,7 @@ impl Bench {
         state
     }
 
-    /// Which steps the commands of a frame could make, on which workers, from which states.
+    /// Returns the transitions that a single-command frame targets, as workers with their states and possible steps.
     fn attempts(&self, frame: &Frame) -> Vec<(WorkerId, StateKind, Vec<Step>)> {
         let [Request { command, .. }] = frame.requests.as_slice() else { return Vec::new() };
         if !self.noting {
@@ -248,7 +253,7 @@ impl Bench {
     }
 }
 
-/// Writes what changed to a durable copy; the tables of the rows.
+/// Writes the state's changes to `copy` and returns the table tags of the changed rows.
 fn write(state: &mut State, copy: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
     let rows = state.take_changes().into_rows();
     let tables = rows.iter().filter_map(|(key, _)| key.first().copied()).collect();
@@ -261,17 +266,17 @@ fn write(state: &mut State, copy: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
     tables
 }
 
-/// The transition that an event tells.
+/// Returns the worker transition in an event, if it has one.
 pub(crate) fn moved(event: &Event) -> Option<&WorkerMoved> {
     if let Fact::Worker(moved) = &event.fact { Some(moved) } else { None }
 }
 
-/// A refusal of this request is recorded nowhere.
+/// Returns `true` if refusing this request writes no row.
 fn leaves_no_row_when_refused(request: &Request) -> bool {
     request.mark.as_ref().is_none_or(|mark| !mark.retry && mark.answered_below == 0)
 }
 
-/// The steps that a command is about, for a worker.
+/// Returns the steps that a command could cause on a worker.
 fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
     let it = |id: &WorkerId, steps: &[Step]| if *id == worker.id { steps.to_vec() } else { Vec::new() };
     match command {
@@ -283,7 +288,7 @@ fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
                 (false, _) => Vec::new(),
             }
         }
-        // A worker without a session was served by the one that is named, or by one before it.
+        // A worker without a session was served by this session or an earlier one.
         Command::EndSession { session } if worker.session.is_none_or(|own| own == *session) => vec![Step::Silence],
         Command::EndSession { .. } => Vec::new(),
         Command::AcquireWorker(acquire) => {
@@ -344,17 +349,17 @@ fn operation_steps(operation: &remuda_registry::command::Operation) -> &'static 
     }
 }
 
-/// The session that serves a worker, or one that never was.
+/// Returns the session that serves a worker, or a nonexistent session if there is none.
 pub(crate) fn session_of(worker: Option<&Worker>) -> SessionId {
     worker.and_then(|worker| worker.session).unwrap_or(SessionId(0))
 }
 
-/// Whether a worker is Cleaning.
+/// Returns `true` if the worker is Cleaning.
 pub(crate) fn is_cleaning(worker: &Worker) -> bool {
     matches!(worker.state, WorkerState::Cleaning(_))
 }
 
-/// An agent by its number.
+/// Returns the ID of the agent with this number.
 pub(crate) fn agent(number: u64) -> AgentId {
     AgentId::from(format!("a{number}"))
 }

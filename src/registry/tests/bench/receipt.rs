@@ -1,11 +1,11 @@
-//! Receipts for tests: what an agent would report after a run that went well, and ways to spoil it.
+//! Builds the receipt of a successful cleaning run for tests, with a helper for making it fail.
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{
     CheckOutcome, CheckReceipt, CleaningPlan, Evidence, Measures, Receipt, StepOutcome, StepReceipt,
 };
 
-/// The receipt of a run in which everything was done, observed and measured.
+/// Returns the receipt of a run in which every step, probe and measurement passed.
 pub(crate) fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
     let step = |name: &std::sync::Arc<str>| StepReceipt {
         name: name.clone(),
@@ -52,7 +52,7 @@ pub(crate) fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
     }
 }
 
-/// The named step, to be spoilt.
+/// Returns the named step of a receipt, so that a test can make it fail.
 pub(crate) fn step<'a>(receipt: &'a mut Receipt, name: &str) -> Option<&'a mut StepReceipt> {
     receipt.steps.iter_mut().find(|step| &*step.name == name)
 }

@@ -1,6 +1,6 @@
-//! A small seeded generator (splitmix64), so that a seed means the same run on every machine and version.
+//! A small seeded random number generator (SplitMix64), so that a seed gives the same run on every machine and version.
 
-/// The generator.
+/// A SplitMix64 random number generator.
 #[derive(Clone)]
 pub(crate) struct Rng(u64);
 
@@ -16,22 +16,22 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a random number below `bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
 
-    /// A place in something of `length` things.
+    /// Returns a random index into a slice of this length.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("an index of a slice")
     }
 
-    /// True in `permille` of a thousand cases.
+    /// Returns `true` with a probability of `permille` in a thousand.
     pub(crate) fn chance(&mut self, permille: u64) -> bool {
         self.below(1_000) < permille
     }
 
-    /// One of these, unless there is none.
+    /// Returns a random element, or `None` if the slice is empty.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         let index = self.index(from.len());
         from.get(index)

@@ -1,8 +1,11 @@
-//! What `share_by`, `make_way` and limits do to waits, and what they cost: `cargo bench -p remuda-registry --bench sharing`.
+//! Measures how `share_by`, `make_way` and limits affect waits, and what they cost. Run it with `cargo bench -p
+//! remuda-registry --bench sharing`.
 //!
-//! * `-- day`: waits in a simulated day under each setting, means of five seeds. `-- day FILE..` plays other jobs, one in a line:
-//!   second of arrival, seconds of work, team, kinds of workers with commas between, priority.
-//! * `-- cost`: memory of 100,000 waiters, and processor time of a grant among them and a million workers.
+//! * `-- day` prints the waits in a simulated day under each setting, averaged over five seeds. `-- day FILE..` reads
+//!   the jobs from files instead, one per line: arrival second, duration in seconds, team, comma-separated worker kinds
+//!   and priority.
+//! * `-- cost` prints the memory used by 100,000 waiters, and the CPU time of a grant with those waiters and a million
+//!   workers.
 
 #![allow(dead_code, reason = "tests use other parts of the same files")]
 
@@ -22,7 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 const TEAMS: [&str; 6] = ["web", "mobile", "data", "deploy", "solo", "bots"];
 
 fn main() {
-    // Cargo adds words of its own.
+    // Skip the flags that Cargo adds.
     let words: Vec<_> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
     if words.first().is_none_or(|word| word == "day") {
         let files: Vec<_> = words.iter().skip(1).map(|file| read(file)).collect();
@@ -93,9 +96,9 @@ fn played(sharing: &Sharing, jobs: &[Job]) -> Farm {
     farm
 }
 
-/// What `share_by` adds to a state in which as many wait as may.
+/// Prints the extra memory that `share_by` uses when a pool has the maximum number of waiters.
 fn memory_of_lines() {
-    // Copies stay, and of three the last counts: so none takes memory that was freed before.
+    // Keep every copy and measure only the third, so that it cannot reuse freed memory.
     let mut copies = Vec::new();
     let mut size = |farm: &Farm| {
         copies.extend([farm.state.clone(), farm.state.clone()]);
@@ -119,7 +122,7 @@ fn memory_of_lines() {
     }
 }
 
-/// A full pool of 1,000 hosts with 1,000 workers each, under one setting after the other.
+/// Prints the CPU time of grants under each setting, in a full pool of 1,000 hosts with 1,000 workers each.
 fn cost() {
     let hosts: Vec<_> = (0..1_000).map(|host| format!("h{host}")).collect();
     let kinds: Vec<_> = hosts.iter().map(|host| (host.as_str(), 1_000)).collect();
@@ -160,7 +163,7 @@ mod cost {
     use super::{Farm, Job, processor_time, receipt};
 
     const TEAMS: u64 = 1_000;
-    /// The middle one of so many parts counts.
+    /// The number of samples, whose median is reported.
     const PARTS: usize = 21;
     const CYCLES: u32 = 500;
 
@@ -171,7 +174,7 @@ mod cost {
     }
 
     impl Pool {
-        /// Every worker has a job, and as many wait as may. The first job of each team that waits uses the database.
+        /// Leases every worker and fills the queue. Each team's first waiting job uses the database.
         pub(super) fn full(farm: Farm) -> Self {
             let workers: Vec<_> = farm.state.workers().map(|worker| worker.id.clone()).collect();
             let mut pool = Self { farm, workers, rng: Rng::new(1) };
@@ -179,7 +182,7 @@ mod cost {
                 pool.farm.jobs.push(Job::of(&format!("team-{team}"), 0, 0));
             }
             pool.farm.jobs.extend(pool.farm.jobs.clone().into_iter().map(|job| job.with("db", "yes")));
-            // By their names, since an acquire of any worker looks at every host.
+            // Acquire workers by name, since an acquire for any worker would inspect every host.
             for (number, worker) in pool.workers.clone().into_iter().enumerate() {
                 let job = pool.rng.index(TEAMS as usize);
                 pool.acquire(if number < 5 { TEAMS as usize + job } else { job }, Some(worker));
@@ -210,7 +213,8 @@ mod cost {
             (applied.results.remove(0).expect("the command is accepted"), took)
         }
 
-        /// Microseconds of a whole cycle, and of the entry that takes the receipt and grants the worker: median, least and most.
+        /// Measures a whole cycle, and the entry that accepts the receipt and grants the worker. Returns each as
+        /// median, minimum and maximum in microseconds.
         pub(super) fn measure(&mut self) -> (String, String) {
             let parts: Vec<_> = (0..PARTS).map(|_| (0..CYCLES).map(|_| self.cycle()).fold((0.0, 0.0), add)).collect();
             let spread = |mut parts: Vec<f64>| {
@@ -221,7 +225,7 @@ mod cost {
             (spread(parts.iter().map(|part| part.0).collect()), spread(parts.iter().map(|part| part.1).collect()))
         }
 
-        /// The same of a receipt alone, once all waiters have gone.
+        /// Measures the entry that accepts a receipt after all waiters have been dropped.
         pub(super) fn receipts_alone(&mut self) -> String {
             for waiter in self.farm.state.waiters().map(|waiter| waiter.id).collect::<Vec<_>>() {
                 self.apply(Command::DropWaiter { waiter });
@@ -230,7 +234,7 @@ mod cost {
         }
 
         fn cycle(&mut self) -> (f64, f64) {
-            // Not one of those that fill the limit.
+            // Skip the first five workers, whose jobs fill the limit.
             let worker = self.workers[5 + self.rng.index(self.workers.len() - 5)].clone();
             let row = self.farm.state.worker(&worker).expect("it was listed");
             let (lease, session) = (row.lease().expect("all are busy"), row.session.expect("all are served"));
@@ -257,7 +261,7 @@ fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
 }
 
-/// In kB.
+/// Returns the anonymous resident memory of this process, in kB.
 fn memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("this is Linux");
