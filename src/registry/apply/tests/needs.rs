@@ -67,7 +67,7 @@ fn who_wants_several_or_this_very_worker_waits_in_vain_without_them() {
 fn a_worker_that_was_put_aside_is_asked_about_a_day_later() {
     let mut group = Group::with_workers();
     group.operate("w1", Operation::Cordon);
-    assert!(needs(&group).is_empty(), "whoever did it knows");
+    assert!(needs(&group).is_empty(), "a recent cordon is not reported");
     group.wait(Millis::hours(25));
     let found = needs(&group);
     assert_eq!(counted(&group), [(NeedKind::WorkersHeldBack, 1)]);

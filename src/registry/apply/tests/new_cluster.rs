@@ -278,7 +278,7 @@ fn the_time_between_backup_and_restore_brings_no_deadline_nearer() {
     group.operate("w2", Operation::Resume);
     let mut receipt = group.receipt("w2");
     receipt.measures.disk_free_bytes = Some(1);
-    group.report_with("w2", receipt).expect("it is accepted as bad news");
+    group.report_with("w2", receipt).expect("a failing receipt is accepted");
     group.operate("w4", Operation::Retire { now: false });
     let session = group.row("w1").session.expect("it is served");
     group.ok(Command::EndSession { session });

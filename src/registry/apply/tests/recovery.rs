@@ -109,7 +109,7 @@ fn of_a_probe_that_is_named_twice_the_worse_word_counts() {
     let check = |outcome| CheckReceipt { name: "db".into(), outcome, took: Millis(1), evidence: Evidence::default() };
     let checks = [CheckOutcome::Passed, CheckOutcome::Failed].map(check).into();
     let receipt = Receipt { checks, ..group.receipt("w1") };
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     assert_eq!(group.kind("w1"), StateKind::Maintenance);
 }
 

@@ -59,7 +59,7 @@ fn the_end_of_a_wait_for_several_keeps_nobody_from_what_is_free() {
     group.acquire("first");
     let pair = waits(&mut group, several("pair", 2));
     group.ok(Command::DropWaiter { waiter: pair });
-    assert_eq!(group.acquire("now").0, worker("w2"), "who waits still cannot have it");
+    assert_eq!(group.acquire("now").0, worker("w2"), "the remaining waiter does not match it");
 }
 
 #[test]

@@ -10,7 +10,7 @@
 //!
 //! The state's digest is printed at the end, so builds that did the same work print the same value.
 
-#[allow(dead_code, reason = "these receipts are not spoilt")]
+#[allow(dead_code, reason = "this benchmark uses only clean receipts")]
 mod receipt;
 
 use std::collections::VecDeque;
