@@ -8,7 +8,7 @@ use crate::selector::{Labels, Selector};
 use crate::time::Millis;
 
 #[test]
-fn bytes_round_trip_and_damage_is_noticed() {
+fn frame_round_trips_and_corruption_is_detected() {
     let requests = vec![Request::unmarked(Command::Tick)];
     let frame = Frame { term: 3, stamp: LogTime(7), wall_ms: 9, gap: false, requests };
     let mut bytes = frame.encode();
@@ -22,7 +22,7 @@ fn bytes_round_trip_and_damage_is_noticed() {
 }
 
 #[test]
-fn joined_requests_are_the_frame() {
+fn joining_requests_matches_encoding_the_frame() {
     let command = Command::EndSession { session: crate::id::SessionId(1 << 40) };
     for count in [0, 1, 2, 200] {
         let requests = vec![Request::unmarked(command.clone()); count];
@@ -39,7 +39,7 @@ fn joined_requests_are_the_frame() {
 }
 
 #[test]
-fn a_request_that_is_taken_out_leaves_the_others_as_they_were() {
+fn pop_leaves_earlier_requests_intact() {
     let request = |session| Request::unmarked(Command::EndSession { session: crate::id::SessionId(session) });
     let of = |requests: &[Request]| {
         let mut encoded = EncodedRequests::default();
@@ -52,7 +52,7 @@ fn a_request_that_is_taken_out_leaves_the_others_as_they_were() {
 }
 
 #[test]
-fn names_that_requests_have_in_common_are_one_text() {
+fn decoded_requests_share_repeated_names() {
     let acquire = |client: &str| {
         let id = RequestId::Numbered { client: client.into(), seq: 1 << 20 };
         let (identity, not_after) = (Identity([200; 16]), LogTime(300));

@@ -69,7 +69,7 @@ fn measured(measure: Measure, value: Option<u64>) -> Measures {
 }
 
 #[test]
-fn each_measure_has_a_bit_of_its_own_and_is_judged() {
+fn each_measurement_has_a_unique_bit_and_is_checked() {
     let bits = Measure::ALL.iter().fold(0, |bits, measure| bits | measure.bit());
     assert_eq!(bits, (1 << Measure::ALL.len()) - 1);
     for measure in Measure::ALL {
@@ -78,13 +78,13 @@ fn each_measure_has_a_bit_of_its_own_and_is_judged() {
         assert_eq!(verdict(Some(10)).first, None, "{}", measure.name());
         let missed = if measure.side() == Side::AtMost { 11 } else { 9 };
         let first = verdict(Some(missed)).first.expect("it is beyond its bound");
-        assert!(first.measure == measure && !first.unmeasured && first.words.contains(measure.name()));
+        assert!(first.measure == measure && !first.unmeasured && first.description.contains(measure.name()));
         assert!(verdict(None).first.is_some_and(|first| first.unmeasured));
     }
 }
 
 #[test]
-fn the_defaults_take_a_healthy_host_and_nothing_less() {
+fn defaults_accept_healthy_host_and_reject_read_only_disk() {
     let thresholds = Thresholds::default();
     assert_eq!(
         thresholds.assess(&healthy(), MissedThresholds::default()),
@@ -96,14 +96,14 @@ fn the_defaults_take_a_healthy_host_and_nothing_less() {
 }
 
 #[test]
-fn all_that_was_missed_is_remembered_and_the_first_is_told() {
+fn all_misses_are_recorded_and_the_first_is_reported() {
     let sick = Measures { disk_free_permille: Some(1), memory_available_bytes: Some(0), ..healthy() };
     let first = Thresholds::default().assess(&sick, MissedThresholds::default());
     assert_eq!(first.missed.to_string(), "disk free permille, memory available bytes");
-    assert_eq!(first.first.expect("two are").words, "disk free permille 1, wanted at least 20");
+    assert_eq!(first.first.expect("two are").description, "disk free permille 1, wanted at least 20");
     let edge = Measures { disk_free_permille: Some(21), ..healthy() };
     let second = Thresholds::default().assess(&edge, first.missed);
-    assert_eq!(second.first.expect("it is not 22 yet").words, "disk free permille 21, wanted at least 22 again");
+    assert_eq!(second.first.expect("it is not 22 yet").description, "disk free permille 21, wanted at least 22 again");
     assert_eq!(second.missed.to_string(), "disk free permille");
     let unmeasured = Measures { disk_free_permille: None, ..healthy() };
     assert_eq!(Thresholds::default().assess(&unmeasured, second.missed).missed, second.missed, "nothing new is known");
@@ -113,22 +113,22 @@ fn all_that_was_missed_is_remembered_and_the_first_is_told() {
 
 #[test]
 fn a_stricter_bound_can_be_met() {
-    let least = Side::AtLeast { most: 1_000 };
+    let least = Side::AtLeast { max: 1_000 };
     assert_eq!([least.stricter(20, 100), least.stricter(1, 100), least.stricter(950, 100)], [22, 2, 1_000]);
     assert_eq!(
         [Side::AtMost.stricter(20, 100), Side::AtMost.stricter(1, 100), Side::AtMost.stricter(0, 500)],
         [18, 0, 0]
     );
-    assert_eq!(Side::AtLeast { most: u64::MAX }.stricter(u64::MAX, 500), u64::MAX);
+    assert_eq!(Side::AtLeast { max: u64::MAX }.stricter(u64::MAX, 500), u64::MAX);
     assert_eq!([least.stricter(2_000, 0), Side::AtMost.stricter(7, 0)], [2_000, 7], "no margin changes nothing");
 }
 
 /// An independent model of the margin rule for one measurement. Returns `true` if `value` fails.
-fn model(at_least: bool, bound: u64, margin: u64, value: u64, unwell: bool) -> bool {
+fn model(at_least: bool, bound: u64, margin: u64, value: u64, was_failing: bool) -> bool {
     let (value, bound) = (i128::from(value), i128::from(bound));
     // The distance by which the value is on the passing side of the bound, in thousandths.
     let ahead = if at_least { (value - bound) * 1_000 } else { (bound - value) * 1_000 };
-    ahead < if unwell { bound * i128::from(margin) } else { 0 }
+    ahead < if was_failing { bound * i128::from(margin) } else { 0 }
 }
 
 #[test]
@@ -140,25 +140,25 @@ fn a_worker_at_the_edge_does_not_flap() {
         seed ^= seed << 17;
         seed % below
     };
-    let (mut turns, mut turns_without) = (0, 0);
+    let (mut flips, mut flips_without_margin) = (0, 0);
     for _ in 0..2_000 {
         let measure = Measure::ALL[usize::try_from(random(14)).unwrap()];
         let at_least = measure.side() != Side::AtMost;
         let (bound, margin) = (10 + random(500), u32::try_from(random(501)).unwrap());
         let (thresholds, plain) = (only(measure, bound, margin), only(measure, bound, 0));
-        let (mut missed, mut unwell, mut unwell_without) = (MissedThresholds::default(), false, false);
+        let (mut missed, mut was_failing, mut was_failing_without_margin) = (MissedThresholds::default(), false, false);
         for _ in 0..40 {
             let value = (bound + random(1 + bound / 5)).saturating_sub(bound / 10);
             let assessment = thresholds.assess(&measured(measure, Some(value)), missed);
-            let expected = model(at_least, bound, u64::from(margin), value, unwell);
+            let expected = model(at_least, bound, u64::from(margin), value, was_failing);
             assert_eq!(assessment.first.is_some(), expected, "{} {value} of {bound}, margin {margin}", measure.name());
             assert_eq!(assessment.missed.has(measure), expected);
-            turns += u32::from(expected != unwell);
-            (missed, unwell) = (assessment.missed, expected);
+            flips += u32::from(expected != was_failing);
+            (missed, was_failing) = (assessment.missed, expected);
             let bare = plain.assess(&measured(measure, Some(value)), MissedThresholds::default()).first.is_some();
-            turns_without += u32::from(bare != unwell_without);
-            unwell_without = bare;
+            flips_without_margin += u32::from(bare != was_failing_without_margin);
+            was_failing_without_margin = bare;
         }
     }
-    assert!(turns_without > 3 * turns, "{turns} turns with a margin, {turns_without} without");
+    assert!(flips_without_margin > 3 * flips, "{flips} turns with a margin, {flips_without_margin} without");
 }

@@ -43,7 +43,7 @@ fn stop(epoch: Token) -> Command {
 }
 
 #[test]
-fn every_end_is_noted_from_its_feature_level_on_and_for_a_day() {
+fn ended_jobs_are_recorded_from_jobs_level_and_kept_for_a_day() {
     let mut group = group(limits::JOBS_LEVEL - 1);
     run(&mut group, "early", JobOutcome::Success);
     assert!(matches!(group.run(stop(Token(1))), Err(Refusal::LevelTooLow { .. })));
@@ -69,7 +69,7 @@ fn every_end_is_noted_from_its_feature_level_on_and_for_a_day() {
 }
 
 #[test]
-fn a_described_job_has_its_name_and_result_and_its_worker_is_not_blamed() {
+fn described_job_keeps_name_and_result_without_blaming_worker() {
     let mut group = group(limits::JOBS_LEVEL);
     for (result, end) in [("failed", "Failed"), ("cancelled", "Stopped"), ("succeeded", "Succeeded")] {
         let (id, epoch) = group.acquire("runner");
@@ -105,7 +105,7 @@ fn a_described_job_has_its_name_and_result_and_its_worker_is_not_blamed() {
 }
 
 #[test]
-fn failed_jobs_go_last_and_leave_room_for_the_others() {
+fn failed_jobs_are_trimmed_last_up_to_their_share() {
     let mut group = group(limits::JOBS_LEVEL);
     group.checked = false;
     let mut flood = |count: usize, outcome| {
@@ -115,22 +115,22 @@ fn failed_jobs_go_last_and_leave_room_for_the_others() {
         let failed = ended(&group).iter().filter(|job| job.end == JobEnd::Failed).count();
         (failed, ended(&group).len() - failed)
     };
-    let most = limits::RETURNS_MAX;
+    let max = limits::RETURNS_MAX;
     flood(10, JobOutcome::Failure);
-    assert_eq!(flood(2 * most, JobOutcome::Success), (10, most - 10));
-    assert_eq!(flood(2 * most, JobOutcome::Failure), (limits::FAILED_JOBS_KEPT, most - limits::FAILED_JOBS_KEPT));
+    assert_eq!(flood(2 * max, JobOutcome::Success), (10, max - 10));
+    assert_eq!(flood(2 * max, JobOutcome::Failure), (limits::FAILED_JOBS_KEPT, max - limits::FAILED_JOBS_KEPT));
     assert_eq!(group.state.check(), Ok(()));
 }
 
 #[test]
-fn a_visit_ends_after_an_hour_or_with_its_account_and_readers_make_way_first() {
+fn visits_expire_and_read_only_visits_are_evicted_first() {
     let mut group = group(limits::JOBS_LEVEL);
     let visit = |group: &mut Group, number: u8, enters| {
         let (secret, account, actor) = (SecretHash([number; 32]), "bob".into(), "bob".into());
         let visitor = Box::new(Visitor { epoch: Token(7), secret, account, actor, enters });
         group.ok(Command::VisitJob { worker: worker("w"), job: "j".into(), visitor });
     };
-    let lasting = |group: &Group, epoch| {
+    let valid_visits = |group: &Group, epoch| {
         let (state, worker) = (&group.state, worker("w"));
         let lasts = |number: &u8| state.visit((&worker, Token(epoch)), &SecretHash([*number; 32]), state.log_time());
         (0..9).filter(|number| lasts(number).is_some()).collect::<Vec<_>>()
@@ -138,12 +138,12 @@ fn a_visit_ends_after_an_hour_or_with_its_account_and_readers_make_way_first() {
     group.ok(create("bob", Role::Client));
     (0..5).for_each(|number| visit(&mut group, number, number == 0));
     group.reload();
-    assert_eq!((lasting(&group, 7), lasting(&group, 8)), (vec![0, 3, 4], vec![]));
+    assert_eq!((valid_visits(&group, 7), valid_visits(&group, 8)), (vec![0, 3, 4], vec![]));
     group.ok(Command::RemoveAccount { account: "bob".into() });
-    assert_eq!(lasting(&group, 7), []);
+    assert_eq!(valid_visits(&group, 7), []);
     group.ok(create("bob", Role::Client));
     visit(&mut group, 5, true);
-    assert_eq!(lasting(&group, 7), [5], "an account of the same name is another");
+    assert_eq!(valid_visits(&group, 7), [5], "an account of the same name is another");
     group.wait(limits::VISIT);
-    assert_eq!(lasting(&group, 7), []);
+    assert_eq!(valid_visits(&group, 7), []);
 }

@@ -17,7 +17,7 @@ fn counted(group: &Group) -> Vec<(NeedKind, u64)> {
 }
 
 #[test]
-fn jobs_that_wait_need_workers_or_other_labels() {
+fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
     let mut group = Group::with_workers();
     group.acquire("j1");
     group.acquire("j2");
@@ -26,18 +26,18 @@ fn jobs_that_wait_need_workers_or_other_labels() {
     group.run(acquire("j3", Millis::mins(30))).expect("it waits");
     assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)]);
     assert_eq!(needs(&group)[0].since, Some(LogTime(1_000)));
-    let Command::AcquireWorker(mut vain) = acquire("j4", Millis::mins(30)) else { unreachable!("it is an acquire") };
+    let Command::AcquireWorker(mut unsatisfiable) = acquire("j4", Millis::mins(30)) else { unreachable!("it is an acquire") };
     let moon = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
-    vain.selector = moon.clone();
-    group.run(Command::AcquireWorker(vain)).expect("it waits");
+    unsatisfiable.selector = moon.clone();
+    group.run(Command::AcquireWorker(unsatisfiable)).expect("it waits");
     assert_eq!(counted(&group), [(NeedKind::WaitsInVain, 1), (NeedKind::PoolTooSmall, 1)]);
-    let vain = &needs(&group)[0];
-    assert_eq!((&*vain.subject, &vain.detail), ("j4", &Detail::Wanted((None, moon.into()), 1)));
-    assert!(vain.harm() < needs(&group)[1].harm());
+    let unsatisfiable = &needs(&group)[0];
+    assert_eq!((&*unsatisfiable.subject, &unsatisfiable.detail), ("j4", &Detail::Wanted((None, moon.into()), 1)));
+    assert!(unsatisfiable.harm() < needs(&group)[1].harm());
 }
 
 #[test]
-fn who_wants_several_or_this_very_worker_waits_in_vain_without_them() {
+fn acquire_for_too_many_or_unknown_workers_is_unsatisfiable() {
     let mut group = Group::with_workers();
     let wanting = |job: &str, count: u32| {
         let Command::AcquireWorker(acquire) = acquire(job, Millis::mins(30)) else { unreachable!("it is an acquire") };
@@ -64,7 +64,7 @@ fn who_wants_several_or_this_very_worker_waits_in_vain_without_them() {
 }
 
 #[test]
-fn a_worker_that_was_put_aside_is_asked_about_a_day_later() {
+fn cordoned_worker_is_reported_after_a_day() {
     let mut group = Group::with_workers();
     group.operate("w1", Operation::Cordon);
     assert!(needs(&group).is_empty(), "a recent cordon is not reported");

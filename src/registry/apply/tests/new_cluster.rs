@@ -10,7 +10,7 @@ use crate::refusal::RefusalCode;
 use crate::worker::{Cause, Then, WorkerState};
 
 /// The time between the backup and its restore.
-const SINCE: Millis = Millis::hours(2);
+const BACKUP_AGE: Millis = Millis::hours(2);
 
 fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
     let (revision, term) = (state.revision(), state.group().term);
@@ -18,9 +18,9 @@ fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
 }
 
 impl Group {
-    /// Restores the state into a new cluster, [`SINCE`] after its last entry.
+    /// Restores the state into a new cluster, [`BACKUP_AGE`] after its last entry.
     fn restore(&mut self) {
-        let new = new_cluster(&self.state, self.now + SINCE.0);
+        let new = new_cluster(&self.state, self.now + BACKUP_AGE.0);
         renew(&mut self.state, &new).expect("the clock goes forward");
         assert_eq!(self.state.check(), Ok(()));
         (self.now, self.term) = (self.state.log_time().0, self.state.group().term + 1);
@@ -28,7 +28,7 @@ impl Group {
     }
 
     /// Opens a session in which the agent reports these epochs, as it would if it kept its state directory.
-    fn come_back(&mut self, workers: &[(&str, Option<Token>)]) {
+    fn reconnect_agent(&mut self, workers: &[(&str, Option<Token>)]) {
         self.incarnation += 1;
         let presence = |(name, epoch): &(&str, Option<Token>)| WorkerPresence {
             worker: worker(name),
@@ -72,13 +72,13 @@ fn group(workers: &[&str]) -> Group {
 }
 
 #[test]
-fn a_lease_goes_on_only_if_the_agent_still_names_it() {
+fn lease_survives_restore_only_if_agent_reports_its_epoch() {
     let mut group = group(&["w1", "w2", "w3", "w4"]);
     let leases: BTreeMap<_, _> = (1..=4).map(|job| group.acquire(&format!("j{job}"))).collect();
     let epoch = |name: &str| leases[&worker(name)];
     group.restore();
     let later = Token(epoch("w4").0 + 1_000);
-    group.come_back(&[("w1", Some(epoch("w1"))), ("w2", None), ("w3", Some(later))]);
+    group.reconnect_agent(&[("w1", Some(epoch("w1"))), ("w2", None), ("w3", Some(later))]);
     assert_eq!((group.kind("w1"), group.row("w1").token), (StateKind::Busy, epoch("w1")));
     assert!(group.renew_lease(&worker("w1"), epoch("w1")).is_ok_and(|granted| granted > Millis(0)));
     for name in ["w2", "w3"] {
@@ -91,7 +91,7 @@ fn a_lease_goes_on_only_if_the_agent_still_names_it() {
 }
 
 #[test]
-fn who_has_leased_a_worker_since_the_backup_is_told_of_the_restore() {
+fn refusal_of_lease_newer_than_backup_mentions_the_restore() {
     let mut group = group(&["w1"]);
     let backup = group.state.clone();
     let (id, epoch) = group.acquire("j");
@@ -101,17 +101,17 @@ fn who_has_leased_a_worker_since_the_backup_is_told_of_the_restore() {
     assert_eq!(back.code(), RefusalCode::StaleLease);
     assert!(back.to_string().contains("unknown here, as after a restore"), "{back}");
     // The agent still has the job, and stops it before the worker is leased again.
-    group.come_back(&[("w1", Some(epoch))]);
+    group.reconnect_agent(&[("w1", Some(epoch))]);
     assert!(group.row("w1").cleaning().is_some_and(|cleaning| cleaning.run > epoch), "{:?}", group.row("w1"));
 }
 
 #[test]
-fn a_lease_that_the_agent_has_confirmed_outlives_its_silence() {
+fn confirmed_lease_survives_the_end_of_the_session() {
     let mut group = group(&["w1"]);
     let (id, epoch) = group.acquire("j");
     group.restore();
     assert!(group.state.awaits_agent(group.row("w1")));
-    group.come_back(&[("w1", Some(epoch))]);
+    group.reconnect_agent(&[("w1", Some(epoch))]);
     assert!(!group.state.awaits_agent(group.row("w1")));
     let session = group.row("w1").session.expect("it is served");
     group.ok(Command::EndSession { session });
@@ -120,7 +120,7 @@ fn a_lease_that_the_agent_has_confirmed_outlives_its_silence() {
 }
 
 #[test]
-fn a_lease_whose_agent_stays_away_ends() {
+fn restored_lease_ends_if_agent_never_reconnects() {
     let mut group = group(&["w1"]);
     group.acquire("j");
     group.restore();
@@ -139,20 +139,20 @@ fn no_worker_is_offered_before_the_new_cluster_has_cleaned_it() {
     assert_eq!(["w1", "w2"].map(|name| group.kind(name)), [StateKind::Lost; 2], "one was free, one being cleaned");
     let refused = group.run(acquire("k", Millis(0))).map_err(|refusal| refusal.code());
     assert_eq!(refused, Err(RefusalCode::NoAvailableWorker));
-    group.come_back(&[("w1", None), ("w2", None)]);
+    group.reconnect_agent(&[("w1", None), ("w2", None)]);
     assert_eq!(["w1", "w2"].map(|name| group.kind(name)), [StateKind::Cleaning; 2]);
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Available);
 }
 
 #[test]
-fn requests_from_before_are_too_old_and_nothing_else_is_remembered() {
+fn restore_drops_outcomes_and_refuses_earlier_requests() {
     let mut group = group(&["w1"]);
     let (done, waits) = (numbered(&group, 1, 0), numbered(&group, 2, 0));
     group.marked(done.clone(), acquire("j", Millis(0))).expect("a worker is free");
     group.marked(waits, acquire("k", Millis::mins(30))).expect("it waits");
     // The latest `not_after` that any request to the old cluster can have.
-    let latest = LogTime(group.now) + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX).plus(SINCE);
+    let latest = LogTime(group.now) + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX).plus(BACKUP_AGE);
     group.restore();
     assert_eq!((group.state.waiters().count(), group.state.outcomes_count()), (0, 0));
     for mark in [done, RequestMark { not_after: latest, ..numbered(&group, 3, 0) }] {
@@ -166,7 +166,7 @@ fn two_restores_of_one_backup_share_no_token_revision_term_or_etag() {
     let mut first = group(&["w1"]);
     let backup = first.state.clone();
     first.restore();
-    first.come_back(&[("w1", None)]);
+    first.reconnect_agent(&[("w1", None)]);
     let (revision, term) = (first.state.revision(), first.term);
     let mut second = backup;
     let new = new_cluster(&second, first.now + 1);
@@ -179,7 +179,7 @@ fn two_restores_of_one_backup_share_no_token_revision_term_or_etag() {
 }
 
 #[test]
-fn an_access_token_that_expires_lives_on_by_what_was_left_of_it() {
+fn restore_preserves_remaining_account_lifetime() {
     let mut group = group(&["w1"]);
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let Command::CreateAccount(new) = create("bot", Role::Client) else { panic!("it makes an account") };
@@ -215,7 +215,7 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
     // The same number of changes in the new cluster must lead to different etags.
     group.ok(describe("ci", "other", None));
     group.ok(create());
-    group.come_back(&[("w1", None), ("new", None)]);
+    group.reconnect_agent(&[("w1", None), ("new", None)]);
     group.ok(cordon("w1", None));
     for etag in [Some(1), Some(2)] {
         let stale = [
@@ -226,8 +226,8 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
             cordon("new", etag),
         ];
         for command in stale {
-            let words = format!("{command:?}");
-            assert_eq!(group.run(command).map_err(|refusal| refusal.code()), Err(RefusalCode::EtagMismatch), "{words}");
+            let description = format!("{command:?}");
+            assert_eq!(group.run(command).map_err(|refusal| refusal.code()), Err(RefusalCode::EtagMismatch), "{description}");
         }
     }
     let etag = group.state.pool(&"ci".into()).map(|pool| pool.generation);
@@ -235,13 +235,13 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
 }
 
 #[test]
-fn a_disagreement_of_the_lost_replicas_is_over() {
+fn restore_clears_a_digest_dispute() {
     let mut group = group(&["w1"]);
     group.state.edit_group().diverged = Some(Revision(1));
     group.state.marks.put(Revision(1), crate::group::Mark::default());
     group.restore();
     assert_eq!(group.state.newest_mark(), None);
-    group.come_back(&[("w1", None)]);
+    group.reconnect_agent(&[("w1", None)]);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn left(group: &Group) -> Vec<Millis> {
         ends.extend(worker.drain.as_ref().map(|drain| drain.deadline));
         match &worker.state {
             WorkerState::Busy(lease) => ends.push(lease.ends_by),
-            WorkerState::Maintenance(rests) => ends.extend([rests.retry_at, rests.lost_at].into_iter().flatten()),
+            WorkerState::Maintenance(maintenance) => ends.extend([maintenance.retry_at, maintenance.lost_at].into_iter().flatten()),
             WorkerState::Lost { give_up_at } => ends.push(*give_up_at),
             WorkerState::Retired { remove_at, .. } => ends.push(*remove_at),
             WorkerState::Cleaning(_) | WorkerState::Ready { .. } | WorkerState::Available { .. } => {}
@@ -270,7 +270,7 @@ fn left(group: &Group) -> Vec<Millis> {
 }
 
 #[test]
-fn the_time_between_backup_and_restore_brings_no_deadline_nearer() {
+fn restore_preserves_remaining_time_of_deadlines() {
     let mut group = group(&["w1", "w2", "w3", "w4"]);
     assert_eq!(group.acquire("j").0, worker("w1"));
     group.operate("w1", Operation::Drain { within: Millis::hours(1), then: Then::Ready });

@@ -167,7 +167,7 @@ fn repeated_outages_spend_no_retries_probation_or_flaps() {
 }
 
 #[test]
-fn a_worker_that_fails_while_its_neighbors_pass_still_ends_with_an_operator() {
+fn worker_failing_while_others_pass_runs_out_of_retries() {
     for (workers, affected, fault) in [(3, 1, PROBE_FAILS), (4, 2, PROBE_FAILS), (1, 1, DISK_IS_FULL)] {
         let mut pool = Simulation::new(probed_spec(), workers, workers);
         pool.outage(Millis::hours(3), fault, affected);

@@ -18,39 +18,39 @@ fn group() -> Group {
 }
 
 /// Runs a successful job whose cleaning then finds leftover files. Returns the delay until the retry, if there is one.
-fn fails(group: &mut Group, job: &str) -> Option<Millis> {
+fn run_dirty_job(group: &mut Group, job: &str) -> Option<Millis> {
     let (id, epoch) = group.acquire(job);
     group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
     let mut receipt = group.receipt("w1");
     let files = receipt.steps.iter_mut().find(|step| &*step.name == "files").expect("the default plan has it");
     files.observed = false;
     group.report_with("w1", receipt).expect("the run is open");
-    let WorkerState::Maintenance(rests) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
-    rests.retry_at.map(|at| at.since(LogTime(group.now)))
+    let WorkerState::Maintenance(maintenance) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
+    maintenance.retry_at.map(|at| at.since(LogTime(group.now)))
 }
 
 #[test]
-fn a_worker_that_is_dirty_after_every_job_does_not_begin_anew_for_ever() {
+fn recovery_does_not_reset_backoff_of_repeatedly_dirty_worker() {
     let mut group = group();
-    let first = fails(&mut group, "j1").expect("it is retried");
+    let first = run_dirty_job(&mut group, "j1").expect("it is retried");
     group.wait(first);
     group.report("w1");
-    let second = fails(&mut group, "j2");
+    let second = run_dirty_job(&mut group, "j2");
     assert_ne!(second, Some(first), "it recovered and failed at once, and is treated as if it had never failed");
 }
 
 #[test]
-fn the_waits_double_to_an_hour_before_an_operator_is_asked() {
+fn retry_delays_double_to_an_hour_and_then_stop() {
     let mut group = group();
-    let mut waits = fails(&mut group, "j1").into_iter().collect::<Vec<_>>();
+    let mut waits = run_dirty_job(&mut group, "j1").into_iter().collect::<Vec<_>>();
     while let Some(last) = waits.last().copied() {
         group.wait(last);
         let mut receipt = group.receipt("w1");
         receipt.measures.disk_free_bytes = Some(1);
         group.report_with("w1", receipt).expect("the run is open");
-        let WorkerState::Maintenance(rests) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
-        let Some(at) = rests.retry_at else {
-            assert_eq!(rests.given_up, Some(NoRetryReason::RetriesSpent));
+        let WorkerState::Maintenance(maintenance) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
+        let Some(at) = maintenance.retry_at else {
+            assert_eq!(maintenance.given_up, Some(NoRetryReason::RetriesSpent));
             break;
         };
         waits.push(at.since(LogTime(group.now)));
@@ -75,7 +75,7 @@ fn with_probe() -> PoolSpec {
 }
 
 #[test]
-fn only_what_the_present_settings_ask_for_counts_against_a_probe() {
+fn only_runs_with_current_settings_count_against_a_probe() {
     for (share_permille, changed, counted) in [(500, false, 1), (500, true, 0), (0, false, 0)] {
         let mut spec = with_probe();
         spec.breaker.share_permille = share_permille;
@@ -93,7 +93,7 @@ fn only_what_the_present_settings_ask_for_counts_against_a_probe() {
 }
 
 #[test]
-fn who_is_silent_is_in_maintenance_for_more_than_a_probe() {
+fn disconnected_worker_is_not_retried_for_suspended_probe() {
     let mut group = Group::new(with_probe());
     let session = group.open(&[("w1", Labels::new())]);
     group.report("w1");
@@ -103,7 +103,7 @@ fn who_is_silent_is_in_maintenance_for_more_than_a_probe() {
 }
 
 #[test]
-fn of_a_probe_that_is_named_twice_the_worse_word_counts() {
+fn worse_result_of_duplicate_probe_counts() {
     let mut group = Group::new(with_probe());
     group.open(&[("w1", Labels::new())]);
     let check = |outcome| CheckReceipt { name: "db".into(), outcome, took: Millis(1), evidence: Evidence::default() };

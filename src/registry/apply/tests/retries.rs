@@ -21,11 +21,11 @@ fn retry(mark: &RequestMark) -> RequestMark {
 
 /// Returns the number of leases granted so far.
 fn leases(group: &Group) -> u64 {
-    group.state.statistics(&"ci".into()).map_or(0, |figures| figures.leases)
+    group.state.statistics(&"ci".into()).map_or(0, |statistics| statistics.leases)
 }
 
 #[test]
-fn a_retry_names_the_revision_of_the_first_answer() {
+fn retry_reports_revision_of_original_response() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     let receipt = group.receipt("w1");
@@ -74,12 +74,12 @@ fn a_retry_names_the_revision_of_the_first_answer() {
 }
 
 #[test]
-fn a_retried_return_and_a_lease_that_has_ended_name_the_first_revision() {
+fn retries_after_lease_end_report_original_revision() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
-    let asked = retry(&numbered(&group, 1, 0));
-    let Ok(Outcome::Granted(grant)) = group.marked(asked.clone(), acquire("j1", Millis(0))) else {
+    let request_mark = retry(&numbered(&group, 1, 0));
+    let Ok(Outcome::Granted(grant)) = group.marked(request_mark.clone(), acquire("j1", Millis(0))) else {
         panic!("it is free")
     };
     let granted = group.state.revision();
@@ -98,13 +98,13 @@ fn a_retried_return_and_a_lease_that_has_ended_name_the_first_revision() {
     group.reload();
     assert_eq!(group.marked(returned, back), first);
     assert_eq!(group.repeated.get(&0), Some(&returned_at));
-    let over = group.marked(asked, acquire("j1", Millis(0)));
+    let over = group.marked(request_mark, acquire("j1", Millis(0)));
     assert_eq!(over.expect_err("it was returned").code(), RefusalCode::LeaseEnded);
     assert_eq!(group.repeated.get(&0), Some(&granted), "the first answer stands beside what followed");
 }
 
 #[test]
-fn several_requests_of_one_entry_are_told_apart() {
+fn only_retries_in_an_entry_are_marked_as_repeated() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
@@ -121,7 +121,7 @@ fn several_requests_of_one_entry_are_told_apart() {
 }
 
 /// Sends a request and then further copies of it, and asserts that exactly one lease is granted.
-fn is_done_once(group: &mut Group, mark: &RequestMark) {
+fn assert_executes_once(group: &mut Group, mark: &RequestMark) {
     let before = leases(group);
     let first = group.marked(retry(mark), acquire("j1", Millis(0)));
     assert!(matches!(first, Ok(Outcome::Granted(_))), "{first:?}");
@@ -140,7 +140,7 @@ fn ready() -> Group {
 }
 
 #[test]
-fn a_copy_turned_away_while_replicas_disagree_leaves_the_request_to_be_done_once() {
+fn request_refused_during_divergence_executes_once_on_retry() {
     let mut group = ready();
     group.now += limits::DIGEST_MARK_EVERY.0;
     group.ok(Command::Tick);
@@ -156,11 +156,11 @@ fn a_copy_turned_away_while_replicas_disagree_leaves_the_request_to_be_done_once
         assert_eq!((leases(&group), group.state.outcomes_count()), (0, 0), "it says that nothing happened");
     }
     report(&mut group, 3, 1);
-    is_done_once(&mut group, &asked);
+    assert_executes_once(&mut group, &asked);
 }
 
 #[test]
-fn a_copy_turned_away_before_bootstrap_leaves_no_trace() {
+fn request_refused_before_bootstrap_is_not_recorded() {
     let mut group = Group::empty();
     let asked = retry(&numbered(&group, 1, 0));
     let digest = group.state.digest();
@@ -171,7 +171,7 @@ fn a_copy_turned_away_before_bootstrap_leaves_no_trace() {
 }
 
 #[test]
-fn a_copy_turned_away_for_want_of_room_leaves_the_request_to_be_done_once() {
+fn request_refused_for_full_table_executes_once_on_retry() {
     let mut group = ready();
     group.checked = false;
     let seqs = limits::OUTCOMES_PER_CLIENT_MAX as u64;
@@ -188,11 +188,11 @@ fn a_copy_turned_away_for_want_of_room_leaves_the_request_to_be_done_once() {
         assert_eq!(full.expect_err("there is no room").code(), RefusalCode::TooManyOutcomes);
         assert_eq!(leases(&group), 0);
     }
-    is_done_once(&mut group, &RequestMark { answered_below: 10, ..asked });
+    assert_executes_once(&mut group, &RequestMark { answered_below: 10, ..asked });
 }
 
 #[test]
-fn a_copy_whose_window_is_too_long_leaves_the_request_to_be_done_once() {
+fn request_refused_for_long_window_executes_once_on_retry() {
     let mut group = ready();
     let asked = RequestMark { not_after: LogTime(0) + Millis::mins(15), ..named(&group, "early", 0) };
     for copy in [asked.clone(), retry(&asked)] {
@@ -201,11 +201,11 @@ fn a_copy_whose_window_is_too_long_leaves_the_request_to_be_done_once() {
     }
     assert_eq!(group.state.outcomes_count(), 0, "its row would have to live as long");
     group.now = Millis::mins(5).0;
-    is_done_once(&mut group, &asked);
+    assert_executes_once(&mut group, &asked);
 }
 
 #[test]
-fn a_cancel_turned_away_is_not_recorded_as_refused() {
+fn cancellation_with_long_window_is_not_recorded() {
     let mut group = ready();
     let asked = named(&group, "cancel", 0);
     // The cancellation would have to be stored until this time, which exceeds the longest window.
@@ -249,7 +249,7 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
 }
 
 #[test]
-fn a_refused_return_is_told_each_time_what_superseded_it() {
+fn retried_refusal_of_return_keeps_its_details() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");

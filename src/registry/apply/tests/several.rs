@@ -11,22 +11,22 @@ use crate::selector::{Condition, Labels, Requirement, Selector};
 use crate::time::Millis;
 use crate::worker::StateKind;
 
-const LONG: Millis = Millis::mins(30);
+const LONG_WAIT: Millis = Millis::mins(30);
 
-fn several(job: &str, count: u32) -> Command {
-    let Command::AcquireWorker(acquire) = acquire(job, LONG) else { unreachable!("it is an acquire") };
+fn acquire_many(job: &str, count: u32) -> Command {
+    let Command::AcquireWorker(acquire) = acquire(job, LONG_WAIT) else { unreachable!("it is an acquire") };
     Command::AcquireWorkers { acquire, count }
 }
 
 /// Builds an acquire for `count` workers with the label `gpu`.
-fn several_with_gpu(job: &str, count: u32) -> Command {
-    let Command::AcquireWorkers { mut acquire, count } = several(job, count) else { unreachable!("it wants several") };
+fn acquire_many_with_gpu(job: &str, count: u32) -> Command {
+    let Command::AcquireWorkers { mut acquire, count } = acquire_many(job, count) else { unreachable!("it wants several") };
     acquire.selector = Selector::new(vec![Requirement { key: "gpu".into(), condition: Condition::Exists }]);
     Command::AcquireWorkers { acquire, count }
 }
 
 /// Applies an acquire that must be queued, and returns its waiter.
-fn waits(group: &mut Group, command: Command) -> WaiterId {
+fn enqueue(group: &mut Group, command: Command) -> WaiterId {
     match group.ok(command) {
         Outcome::Queued { waiter, .. } => waiter,
         other => panic!("{other}"),
@@ -34,44 +34,44 @@ fn waits(group: &mut Group, command: Command) -> WaiterId {
 }
 
 /// Returns `true` if an acquire that does not wait is refused for lack of workers.
-fn finds_none(group: &mut Group) -> bool {
+fn is_refused_without_waiting(group: &mut Group) -> bool {
     let refused = group.run(acquire("now", Millis(0))).map_err(|refusal| refusal.code());
     refused == Err(RefusalCode::NoAvailableWorker)
 }
 
 #[test]
-fn the_entry_that_ends_a_wait_for_several_serves_the_next() {
+fn dropping_multi_acquire_serves_next_waiter_in_same_entry() {
     let mut group = Group::with_workers();
     group.acquire("first");
-    let pair = waits(&mut group, several("pair", 2));
-    waits(&mut group, acquire("next", LONG));
-    assert!(finds_none(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
+    let pair = enqueue(&mut group, acquire_many("pair", 2));
+    enqueue(&mut group, acquire("next", LONG_WAIT));
+    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
     group.ok(Command::DropWaiter { waiter: pair });
     assert_eq!(group.row("w2").lease().map(|lease| lease.job.clone()), Some("next".into()));
 }
 
 #[test]
-fn the_end_of_a_wait_for_several_keeps_nobody_from_what_is_free() {
+fn dropping_multi_acquire_frees_reserved_workers() {
     let mut group = Group::with_workers();
-    let Command::AcquireWorker(mut vain) = acquire("vain", LONG) else { unreachable!("it is an acquire") };
-    vain.selector = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
-    waits(&mut group, Command::AcquireWorker(vain));
+    let Command::AcquireWorker(mut unsatisfiable) = acquire("vain", LONG_WAIT) else { unreachable!("it is an acquire") };
+    unsatisfiable.selector = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
+    enqueue(&mut group, Command::AcquireWorker(unsatisfiable));
     group.acquire("first");
-    let pair = waits(&mut group, several("pair", 2));
+    let pair = enqueue(&mut group, acquire_many("pair", 2));
     group.ok(Command::DropWaiter { waiter: pair });
     assert_eq!(group.acquire("now").0, worker("w2"), "the remaining waiter does not match it");
 }
 
 #[test]
-fn nothing_is_kept_for_more_workers_than_are_in_use() {
+fn unsatisfiable_multi_acquire_reserves_nothing() {
     let mut group = Group::with_workers();
-    waits(&mut group, several("trio", 3));
+    enqueue(&mut group, acquire_many("trio", 3));
     assert_eq!(group.acquire("first").0, worker("w1"), "there are two workers");
     assert_eq!(crate::due(&group.state), [], "and it is no less in use than before");
     // With a third worker the acquire can be satisfied, so it starts reserving workers.
     group.open(&[("w1", Labels::new()), ("w2", Labels::new()), ("w3", Labels::new())]);
-    waits(&mut group, acquire("next", LONG));
-    assert!(finds_none(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
+    enqueue(&mut group, acquire("next", LONG_WAIT));
+    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
     // Without the third worker it cannot be satisfied, so its reservations are released.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
@@ -80,13 +80,13 @@ fn nothing_is_kept_for_more_workers_than_are_in_use() {
 }
 
 #[test]
-fn a_worker_that_stops_fitting_ends_the_turn_of_those_who_need_it() {
+fn relabeling_a_needed_worker_releases_reservations() {
     let mut group = Group::with_workers();
     let gpu = || Labels::from([("gpu".into(), "yes".into())]);
     group.open(&[("w1", gpu()), ("w2", gpu())]);
     group.acquire("first");
-    waits(&mut group, several_with_gpu("pair", 2));
-    waits(&mut group, acquire("next", LONG));
+    enqueue(&mut group, acquire_many_with_gpu("pair", 2));
+    enqueue(&mut group, acquire("next", LONG_WAIT));
     assert_eq!(group.kind("w2"), StateKind::Available, "it is kept");
     group.open(&[("w2", gpu()), ("w1", Labels::new())]);
     group.settle();
@@ -94,13 +94,13 @@ fn a_worker_that_stops_fitting_ends_the_turn_of_those_who_need_it() {
 }
 
 #[test]
-fn a_free_worker_that_is_retired_ends_the_turn_of_those_who_need_it() {
+fn retiring_a_needed_worker_releases_reservations() {
     let mut group = Group::with_workers();
     group.acquire("first");
     group.open(&[("w1", Labels::new()), ("w2", Labels::new()), ("w3", Labels::new())]);
     group.report("w3");
-    waits(&mut group, several("trio", 3));
-    waits(&mut group, acquire("next", LONG));
+    enqueue(&mut group, acquire_many("trio", 3));
+    enqueue(&mut group, acquire("next", LONG_WAIT));
     group.operate("w3", Operation::Retire { now: false });
     group.settle();
     assert_eq!(group.row("w2").lease().map(|lease| lease.job.clone()), Some("next".into()));
@@ -113,7 +113,7 @@ fn no_grant_is_pending_where_no_worker_is_free() {
     group.open(&[("w1", gpu()), ("w2", gpu())]);
     group.acquire("first");
     group.acquire("second");
-    waits(&mut group, several_with_gpu("pair", 2));
+    enqueue(&mut group, acquire_many_with_gpu("pair", 2));
     group.open(&[("w1", Labels::new()), ("w2", gpu())]);
     assert_eq!(crate::due(&group.state), [], "one that was needed has other labels");
     group.open(&[("w1", Labels::new()), ("w2", gpu()), ("w3", gpu())]);
@@ -123,14 +123,14 @@ fn no_grant_is_pending_where_no_worker_is_free() {
 }
 
 #[test]
-fn grants_that_are_pending_are_made_by_their_own_command() {
+fn pending_grants_are_made_by_grant_owed() {
     let mut group = Group::with_workers();
     group.acquire("first");
     group.open(&["w1", "w2", "w3", "w4"].map(|name| (name, Labels::new())));
-    waits(&mut group, several("four", 4));
-    let gone = waits(&mut group, acquire("gone", LONG));
-    waits(&mut group, acquire("next", LONG));
-    waits(&mut group, acquire("last", LONG));
+    enqueue(&mut group, acquire_many("four", 4));
+    let gone = enqueue(&mut group, acquire("gone", LONG_WAIT));
+    enqueue(&mut group, acquire("next", LONG_WAIT));
+    enqueue(&mut group, acquire("last", LONG_WAIT));
     // Only three workers remain in service, so `w2` no longer needs to be reserved.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
@@ -145,25 +145,25 @@ fn grants_that_are_pending_are_made_by_their_own_command() {
 }
 
 #[test]
-fn who_wants_two_gets_two_though_more_of_each_kind_are_free() {
+fn multi_acquire_gets_exactly_its_count_across_classes() {
     let mut group = Group::with_workers();
     let odd = || Labels::from([("odd".into(), "yes".into())]);
     group.open(&[("w1", odd()), ("w2", Labels::new()), ("w3", odd()), ("w4", Labels::new())]);
     group.report("w3");
     group.report("w4");
-    let Outcome::GrantedAll(grants) = group.ok(several("pair", 2)) else { panic!("four are free") };
+    let Outcome::GrantedAll(grants) = group.ok(acquire_many("pair", 2)) else { panic!("four are free") };
     let workers: Vec<_> = grants.into_iter().map(|grant| grant.worker).collect();
     assert_eq!(workers, [worker("w1"), worker("w2")]);
 }
 
 #[test]
-fn a_worker_that_a_neighbours_job_may_have_soiled_is_cleaned_before_both_are_leased() {
+fn shared_residue_is_cleaned_before_multi_acquire_is_granted() {
     let mut group = Group::with_workers();
     let (first, held) = group.acquire("first");
     let (second, epoch) = group.acquire("second");
     group.return_worker(&second, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report(&second.name);
-    waits(&mut group, several("pair", 2));
+    enqueue(&mut group, acquire_many("pair", 2));
     group.return_worker(&first, held, JobOutcome::Success).expect("its holder returns it");
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
     group.report_with(&first.name, receipt).expect("it is clean itself");

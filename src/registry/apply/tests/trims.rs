@@ -30,7 +30,7 @@ fn add_job_key(state: &mut State, number: usize, ends: LogTime) {
 }
 
 #[test]
-fn only_what_has_ended_is_trimmed_and_many_rows_at_once() {
+fn only_expired_rows_are_trimmed_and_in_batches() {
     type Add = fn(&mut State, usize, LogTime);
     let kinds: [(TrimTable, Add); 3] =
         [(TrimTable::Outcomes, add_outcome), (TrimTable::Outcomes, add_client), (TrimTable::JobKeys, add_job_key)];
@@ -38,29 +38,29 @@ fn only_what_has_ended_is_trimmed_and_many_rows_at_once() {
         let mut group = Group::new(PoolSpec::default());
         // Disable the checks, because the test adds more job keys than a pool may have.
         group.checked = false;
-        let (most, old) = (limits::TRIM_ROWS_MAX, LogTime(100_000));
+        let (batch, old) = (limits::TRIM_ROWS_MAX, LogTime(100_000));
         let slack_over = old + limits::TRIM_SLACK;
-        (0..most).for_each(|number| add(&mut group.state, number, old));
-        add(&mut group.state, most, slack_over + Millis(1));
+        (0..batch).for_each(|number| add(&mut group.state, number, old));
+        add(&mut group.state, batch, slack_over + Millis(1));
         let trim = || Command::Trim { table };
-        let go_on = |group: &mut Group, to: LogTime| {
+        let advance_to = |group: &mut Group, to: LogTime| {
             group.now = to.0;
             group.ok(Command::Tick);
         };
-        go_on(&mut group, slack_over);
+        advance_to(&mut group, slack_over);
         assert_eq!(crate::due(&group.state), [], "{table:?}: it is not worth an entry yet");
-        go_on(&mut group, slack_over + Millis(1));
+        advance_to(&mut group, slack_over + Millis(1));
         assert_eq!(crate::due(&group.state), [trim()], "{table:?}: the newest row has not ended");
-        go_on(&mut group, slack_over + Millis(2));
-        assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: most as u32 });
-        add(&mut group.state, most + 1, LogTime(group.now));
+        advance_to(&mut group, slack_over + Millis(2));
+        assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: batch as u32 });
+        add(&mut group.state, batch + 1, LogTime(group.now));
         assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: 1 });
         assert_eq!(group.run(trim()), Err(Refusal::NothingOwed), "{table:?}: a row lives to its last moment");
     }
 }
 
 #[test]
-fn a_client_that_still_waits_is_looked_at_again_later() {
+fn client_with_waiting_request_is_not_trimmed() {
     let mut group = Group::new(PoolSpec::default());
     let mark = numbered(&group, 1, 0);
     group.marked(mark, acquire("j", Millis::mins(30))).expect("it waits");

@@ -25,7 +25,7 @@ fn cancel(mark: &RequestMark) -> Command {
 }
 
 #[test]
-fn a_request_may_be_done_in_every_moment_of_its_window() {
+fn request_executes_at_both_ends_of_its_window() {
     let mut group = after_a_second();
     let now = LogTime(group.now);
     let latest = now + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX);
@@ -37,7 +37,7 @@ fn a_request_may_be_done_in_every_moment_of_its_window() {
 }
 
 #[test]
-fn what_was_cancelled_in_its_last_moment_is_not_done_by_a_later_copy() {
+fn cancellation_at_end_of_window_blocks_later_copies() {
     let mut group = after_a_second();
     let mark = RequestMark { not_after: LogTime(group.now), ..named(&group, "r", 0) };
     assert_eq!(group.ok(cancel(&mark)), Outcome::AcquireCancelled { was: PriorState::Unseen });
@@ -66,7 +66,7 @@ fn a_grant_that_was_cancelled_is_not_made_again_by_a_later_copy() {
 }
 
 #[test]
-fn a_cancellation_that_finds_a_holder_leaves_the_answer_as_it_was() {
+fn cancelling_a_renewed_grant_keeps_its_recorded_outcome() {
     let mut group = after_a_second();
     let mark = named(&group, "r", 0);
     let Ok(Outcome::GrantedAll(grants)) = group.marked(mark.clone(), pair(Millis(0))) else { panic!("both are free") };
@@ -80,7 +80,7 @@ fn a_cancellation_that_finds_a_holder_leaves_the_answer_as_it_was() {
 }
 
 #[test]
-fn who_waited_long_for_several_workers_is_told_of_them() {
+fn multi_acquire_outcome_survives_a_long_wait() {
     let mut group = after_a_second();
     let (first, epoch) = group.acquire("first");
     let mark = named(&group, "r", 0);
@@ -93,7 +93,7 @@ fn who_waited_long_for_several_workers_is_told_of_them() {
 }
 
 #[test]
-fn only_answers_below_the_number_that_a_client_names_were_heard() {
+fn answered_below_is_an_exclusive_bound() {
     let mut group = after_a_second();
     let mark = numbered(&group, 5, 5);
     let first = group.marked(mark.clone(), acquire("j", Millis(0)));
@@ -102,7 +102,7 @@ fn only_answers_below_the_number_that_a_client_names_were_heard() {
 }
 
 #[test]
-fn a_command_whose_answer_is_not_kept_is_done_under_any_id() {
+fn unrecorded_command_ignores_reused_request_id() {
     let mut group = after_a_second();
     let mark = named(&group, "r", 0);
     group.marked(mark.clone(), acquire("j", Millis(0))).expect("a worker is free");
@@ -110,10 +110,10 @@ fn a_command_whose_answer_is_not_kept_is_done_under_any_id() {
 }
 
 #[test]
-fn an_id_that_cannot_be_a_rows_name_is_refused() {
+fn invalid_request_id_is_refused() {
     let mut group = after_a_second();
-    let strange = [RequestId::Named("a\0b".into()), RequestId::Numbered { client: ClientId::from(""), seq: 1 }];
-    for id in strange {
+    let invalid_ids = [RequestId::Named("a\0b".into()), RequestId::Numbered { client: ClientId::from(""), seq: 1 }];
+    for id in invalid_ids {
         let mark = RequestMark { id, ..named(&group, "", 0) };
         let refused = group.marked(mark, acquire("j", Millis(0))).map_err(|refusal| refusal.code());
         assert_eq!(refused, Err(RefusalCode::Invalid));

@@ -36,11 +36,11 @@ const WORKERS: usize = 4_000;
 /// The number of cycles per frame, which makes 36 commands.
 const FRAME_CYCLES: usize = 12;
 /// The number of cycles waiting at each stage, which is a third of 256 concurrent callers.
-const UNDER_WAY: usize = 84;
+const IN_FLIGHT: usize = 84;
 /// The number of client library instances that the callers share.
 const CLIENTS: u64 = 8;
 /// The number of unacknowledged requests per client.
-const UNANSWERED: u64 = 24;
+const UNACKNOWLEDGED: u64 = 24;
 /// The time between frames, in milliseconds.
 const FRAME_MS: u64 = 8;
 /// The time between frames in the simulated day with a million jobs, in milliseconds.
@@ -48,16 +48,16 @@ const DAY_FRAME_MS: u64 = 86_400_000 * FRAME_CYCLES as u64 / 1_000_000;
 /// The granularity of log time, in milliseconds.
 const TICK_MS: u64 = 100;
 /// The number of frames after which row changes are taken, which is once a second.
-const ROWS_FRAMES: u64 = 125;
+const FRAMES_PER_FLUSH: u64 = 125;
 /// The number of cycles to measure unless the command line gives another.
 const CYCLES: usize = 60_000;
 /// The number of samples. Their median is reported, which filters out noise.
-const PARTS: usize = 20;
+const SAMPLES: usize = 20;
 /// The names of the phases that are timed.
-const WORK: [&str; 5] = ["encode", "decode", "apply", "rows", "free"];
+const PHASES: [&str; 5] = ["encode", "decode", "apply", "rows", "free"];
 
-/// The CPU time spent in each of the [`WORK`] phases.
-type Spent = [Duration; WORK.len()];
+/// The CPU time spent in each of the [`PHASES`] phases.
+type PhaseTimes = [Duration; PHASES.len()];
 
 /// A leader's registry, with the leases and runs that its simulated clients and agents hold.
 struct Cluster {
@@ -71,27 +71,27 @@ struct Cluster {
     returned: VecDeque<(WorkerId, Token)>,
     /// An empty buffer to reuse for the next batch of row changes.
     spare: Changes,
-    spent: Spent,
+    spent: PhaseTimes,
     /// The overhead of reading the clock, which is subtracted from each measurement.
     clock: Duration,
 }
 
 fn main() {
-    if std::env::args().any(|word| word == "day") {
+    if std::env::args().any(|arg| arg == "day") {
         return day();
     }
     // Skip the arguments that Cargo adds.
-    let cycles = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(CYCLES);
-    let frames = cycles.div_ceil(FRAME_CYCLES * PARTS);
+    let cycles = std::env::args().find_map(|arg| arg.parse().ok()).unwrap_or(CYCLES);
+    let frames = cycles.div_ceil(FRAME_CYCLES * SAMPLES);
     let mut cluster = Cluster::new(FRAME_MS);
     (0..frames).for_each(|_| cluster.cycles());
-    let parts: Vec<Spent> = (0..PARTS).map(|_| cluster.part(frames)).collect();
-    let micros = |of: &dyn Fn(&Spent) -> Duration| {
-        let mut times: Vec<_> = parts.iter().map(of).collect();
+    let samples: Vec<PhaseTimes> = (0..SAMPLES).map(|_| cluster.sample(frames)).collect();
+    let micros = |of: &dyn Fn(&PhaseTimes) -> Duration| {
+        let mut times: Vec<_> = samples.iter().map(of).collect();
         times.sort_unstable();
-        times[PARTS / 2].as_secs_f64() * 1e6 / (frames * FRAME_CYCLES) as f64
+        times[SAMPLES / 2].as_secs_f64() * 1e6 / (frames * FRAME_CYCLES) as f64
     };
-    for (at, work) in WORK.iter().enumerate() {
+    for (at, work) in PHASES.iter().enumerate() {
         print!("{work} {:.2}  ", micros(&|spent| spent[at]));
     }
     println!("all {:.2} us per cycle, digest {}", micros(&|spent| spent.iter().sum()), cluster.state.digest());
@@ -114,7 +114,7 @@ impl Cluster {
     /// Creates a cluster in which all workers are clean and free.
     fn new(frame_ms: u64) -> Self {
         let (held, returned) = (VecDeque::new(), VecDeque::new());
-        let (spare, spent, clock) = (Changes::default(), Spent::default(), clock_time());
+        let (spare, spent, clock) = (Changes::default(), PhaseTimes::default(), clock_overhead());
         let mut cluster =
             Self { state: State::new(), revision: 0, frame_ms, requests: 0, held, returned, spare, spent, clock };
         let bootstrap = Bootstrap { cluster: ClusterId::from("bench"), unix_ms: 1, voters: [ReplicaId(1)].into() };
@@ -136,8 +136,8 @@ impl Cluster {
     }
 
     /// Runs `frames` frames and returns the CPU time that they took.
-    fn part(&mut self, frames: usize) -> Spent {
-        self.spent = Spent::default();
+    fn sample(&mut self, frames: usize) -> PhaseTimes {
+        self.spent = PhaseTimes::default();
         (0..frames).for_each(|_| self.cycles());
         self.spent
     }
@@ -148,13 +148,13 @@ impl Cluster {
         for _ in 0..FRAME_CYCLES {
             let command = acquire(self.requests);
             requests.push(self.marked(command));
-            if self.held.len() >= UNDER_WAY {
+            if self.held.len() >= IN_FLIGHT {
                 let Grant { worker, epoch, job, .. } = self.held.pop_front().expect("there are many");
                 let (secret, outcome) = (SecretHash([7; 32]), JobOutcome::Success);
                 let command = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code: Some(0) };
                 requests.push(self.marked(command));
             }
-            if self.returned.len() >= UNDER_WAY {
+            if self.returned.len() >= IN_FLIGHT {
                 let (worker, run) = self.returned.pop_front().expect("there are many");
                 requests.push(self.report(worker, run));
             }
@@ -180,7 +180,7 @@ impl Cluster {
             identity: Identity([5; 16]),
             not_after: self.now() + Millis::mins(1),
             retry: false,
-            answered_below: seq.saturating_sub(UNANSWERED),
+            answered_below: seq.saturating_sub(UNACKNOWLEDGED),
         };
         Request { mark: Some(mark), command }
     }
@@ -199,29 +199,29 @@ impl Cluster {
 
     /// Encodes a frame as the leader does and applies it as every replica does, timing each phase.
     fn entry(&mut self, requests: Vec<Request>) {
-        let mut times = vec![processor_time()];
+        let mut times = vec![cpu_time()];
         let mut encoded = EncodedRequests::with_room(requests.len());
         for request in &requests {
             encoded.push(request);
         }
         let (now, wall_ms) = (self.now(), 1_700_000_000_000 + self.revision * self.frame_ms);
         let bytes = Frame::join(1, now, wall_ms, false, &[encoded]);
-        times.push(processor_time());
+        times.push(cpu_time());
         let frame = Frame::decode(&bytes).expect("it was encoded here");
-        times.push(processor_time());
+        times.push(cpu_time());
         self.revision += 1;
         let applied = apply(&mut self.state, Revision(self.revision), 1, &frame);
-        times.push(processor_time());
+        times.push(cpu_time());
         // In the simulated day each frame lasts about a second, and the caller takes and counts its rows.
-        let is_time = self.frame_ms == FRAME_MS && self.revision.is_multiple_of(ROWS_FRAMES);
+        let is_time = self.frame_ms == FRAME_MS && self.revision.is_multiple_of(FRAMES_PER_FLUSH);
         let taken = is_time.then(|| self.state.swap_changes(std::mem::take(&mut self.spare)));
         let rows = taken.as_ref().map(Changes::rows);
-        times.push(processor_time());
+        times.push(cpu_time());
         drop((frame, applied.events, rows));
         if let Some(taken) = taken {
             self.spare = taken.emptied();
         }
-        times.push(processor_time());
+        times.push(cpu_time());
         for (spent, step) in self.spent.iter_mut().zip(times.windows(2)) {
             *spent += (step[1] - step[0]).saturating_sub(self.clock);
         }
@@ -237,13 +237,13 @@ impl Cluster {
     }
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
 }
 
 /// Returns the median time between two consecutive readings of the CPU clock.
-fn clock_time() -> Duration {
-    let mut times: Vec<_> = (0..1_000).map(|_| (processor_time(), processor_time())).collect();
+fn clock_overhead() -> Duration {
+    let mut times: Vec<_> = (0..1_000).map(|_| (cpu_time(), cpu_time())).collect();
     times.sort_unstable_by_key(|(one, other)| *other - *one);
     times[500].1 - times[500].0
 }

@@ -38,7 +38,7 @@ pub(crate) fn between(rng: &mut Rng, from: u64, until: u64) -> u64 {
 }
 
 /// Returns a pipeline's arrival time, either shortly after one of two peaks or at any time of the working day.
-fn pushed(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
+fn pipeline_arrival(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
     if !rng.chance(350) {
         return between(rng, 8 * HOUR, 18 * HOUR + 30 * MIN);
     }
@@ -50,11 +50,11 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
     let mut add =
         |team, (at, takes), kinds, priority| jobs.push(Job { priority, ..Job::of(team, at, takes).on(kinds) });
     for _ in 0..330 {
-        let at = pushed(rng, [9 * HOUR, 13 * HOUR + 30 * MIN]);
+        let at = pipeline_arrival(rng, [9 * HOUR, 13 * HOUR + 30 * MIN]);
         (0..between(rng, 2, 9)).for_each(|_| add("web", (at + rng.below(5), length(rng, 4 * MIN, 0.6)), X86, 5));
     }
     for _ in 0..110 {
-        let at = pushed(rng, [9 * HOUR, 14 * HOUR]);
+        let at = pipeline_arrival(rng, [9 * HOUR, 14 * HOUR]);
         for _ in 0..between(rng, 1, 6) {
             let kinds = if rng.chance(500) { &["arm"] } else { ANY };
             add("mobile", (at + rng.below(5), length(rng, 9 * MIN, 0.6)), kinds, 5);
@@ -83,10 +83,10 @@ pub(crate) fn waits(farm: &Farm, team: &str) -> (u64, u64) {
 
 /// Counts the selected jobs that waited for more than a minute, and how many of them got an initial estimate within a
 /// factor of two of their actual wait.
-pub(crate) fn told_well(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
-    let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.told)));
+pub(crate) fn estimate_accuracy(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
+    let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.estimated_wait)));
     let long: Vec<_> = waited.filter(|(waited, _)| *waited > MIN).collect();
     let is_near =
-        |(waited, told): &&(u64, Option<u64>)| told.is_some_and(|told| told * 2 >= *waited && told <= waited * 2);
+        |(waited, estimated_wait): &&(u64, Option<u64>)| estimated_wait.is_some_and(|estimated_wait| estimated_wait * 2 >= *waited && estimated_wait <= waited * 2);
     (long.len(), long.iter().filter(is_near).count())
 }

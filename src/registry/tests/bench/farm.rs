@@ -22,9 +22,9 @@ use remuda_registry::{
 use super::receipt;
 
 /// The interval between renewals of a lease, in seconds.
-const RENEW_EVERY: u64 = 10;
+const RENEW_INTERVAL_SECS: u64 = 10;
 /// The duration of a cleaning, in seconds.
-const CLEANING: u64 = 3;
+const CLEANING_SECS: u64 = 3;
 const SECRET: SecretHash = SecretHash([7; 32]);
 
 /// A simulated job and its history. All times are in seconds.
@@ -43,7 +43,7 @@ pub(crate) struct Job {
     /// The times at which the job was preempted.
     pub(crate) made_way: Vec<u64>,
     /// The wait that the registry estimated when the job arrived.
-    pub(crate) told: Option<u64>,
+    pub(crate) estimated_wait: Option<u64>,
 }
 
 impl Job {
@@ -101,17 +101,17 @@ pub(crate) struct Farm {
     pub(crate) jobs: Vec<Job>,
     pub(crate) watch: Box<Watch>,
     /// Whether to record a wait estimate for each arriving job.
-    pub(crate) tells: bool,
+    pub(crate) record_estimates: bool,
     /// The total worker-seconds for which workers were free while jobs waited.
     pub(crate) free: u64,
     /// The scheduled actions, ordered by time.
-    plan: BTreeSet<(u64, Next)>,
+    plan: BTreeSet<(u64, Action)>,
     kinds: Vec<(String, u64)>,
     incarnation: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Next {
+enum Action {
     Renew(WorkerId, Token),
     Return(WorkerId, Token),
     Report(WorkerId, Token),
@@ -127,7 +127,7 @@ impl Farm {
             now: 0,
             jobs: Vec::new(),
             watch: Box::new(|_, _| {}),
-            tells: false,
+            record_estimates: false,
             free: 0,
             plan: BTreeSet::new(),
             kinds: kinds.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect(),
@@ -173,7 +173,7 @@ impl Farm {
     /// Schedules a job for its arrival time, or for the next second if that has passed. Returns the job's index.
     pub(crate) fn add(&mut self, mut job: Job) -> usize {
         job.at = job.at.max(self.now + 1);
-        self.plan.insert((job.at, Next::Acquire(self.jobs.len())));
+        self.plan.insert((job.at, Action::Acquire(self.jobs.len())));
         self.jobs.push(job);
         self.jobs.len() - 1
     }
@@ -185,7 +185,7 @@ impl Farm {
     pub(crate) fn run_until(&mut self, end: u64) {
         while self.now < end {
             self.now += 1;
-            let later = self.plan.split_off(&(self.now + 1, Next::Renew(WorkerId::new("", ""), Token(0))));
+            let later = self.plan.split_off(&(self.now + 1, Action::Renew(WorkerId::new("", ""), Token(0))));
             let planned: Vec<_> = std::mem::replace(&mut self.plan, later).into_iter().map(|(_, next)| next).collect();
             let mut commands = vec![Command::Tick];
             commands.extend(planned.iter().filter_map(|next| self.command(next)));
@@ -196,7 +196,7 @@ impl Farm {
             if !pending.is_empty() {
                 self.entry(pending);
             }
-            self.tell(&planned);
+            self.estimate_waits(&planned);
             let counts = self.state.pool_counts(&pool()).unwrap_or_default();
             self.free += if counts.waiting > 0 { counts.by_state[StateKind::Available as usize] } else { 0 };
         }
@@ -241,35 +241,35 @@ impl Farm {
         jobs.into_iter().zip(self.state.outlook(&pool()).standings(&queue, positions.into_iter())).collect()
     }
 
-    fn tell(&mut self, planned: &[Next]) {
-        let came = planned.iter().filter_map(|next| if let Next::Acquire(job) = next { Some(*job) } else { None });
-        let came: Vec<_> = came.filter(|job| self.tells && self.jobs[*job].starts.is_empty()).collect();
-        if !came.is_empty() {
-            for (job, standing) in self.standings(&came) {
-                self.jobs[job].told = standing.expected.map(|wait| wait.0 / 1_000);
+    fn estimate_waits(&mut self, planned: &[Action]) {
+        let arrived = planned.iter().filter_map(|next| if let Action::Acquire(job) = next { Some(*job) } else { None });
+        let arrived: Vec<_> = arrived.filter(|job| self.record_estimates && self.jobs[*job].starts.is_empty()).collect();
+        if !arrived.is_empty() {
+            for (job, standing) in self.standings(&arrived) {
+                self.jobs[job].estimated_wait = standing.expected.map(|wait| wait.0 / 1_000);
             }
         }
     }
 
     /// Builds the command for a scheduled action, or returns `None` if its lease or run has ended.
-    fn command(&mut self, next: &Next) -> Option<Command> {
+    fn command(&mut self, next: &Action) -> Option<Command> {
         let (id, token) = match next {
-            Next::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
-            Next::Renew(id, token) | Next::Return(id, token) | Next::Report(id, token) => (id, *token),
+            Action::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
+            Action::Renew(id, token) | Action::Return(id, token) | Action::Report(id, token) => (id, *token),
         };
         let (row, worker) = (self.state.worker(id).filter(|row| row.token == token)?, id.clone());
         Some(match next {
-            Next::Return(..) => {
+            Action::Return(..) => {
                 let (job, outcome) = (row.lease()?.job.clone(), JobOutcome::Success);
                 Command::BeginReturn { worker, job, epoch: token, secret: SECRET, outcome, exit_code: Some(0) }
             }
-            Next::Report(..) => {
+            Action::Report(..) => {
                 let generation = row.cleaning()?.generation;
                 let receipt = receipt::clean(&self.state.settings(&pool(), generation)?.plan, generation).into();
                 Command::CompleteCleaning { worker, run: token, session: row.session?, receipt }
             }
-            Next::Renew(..) | Next::Acquire(_) => {
-                self.plan.insert((self.now + RENEW_EVERY, next.clone()));
+            Action::Renew(..) | Action::Acquire(_) => {
+                self.plan.insert((self.now + RENEW_INTERVAL_SECS, next.clone()));
                 Command::RenewLeases { renewals: vec![Renewal { worker, epoch: token, secret: SECRET, ttl: None }] }
             }
         })
@@ -280,7 +280,7 @@ impl Farm {
         let frame = Frame { term: 1, stamp: LogTime(stamp), wall_ms: stamp, gap: false, requests };
         let revision = Revision(self.state.revision().0 + 1);
         let applied = apply(&mut self.state, revision, 1, &frame);
-        applied.events.iter().for_each(|event| self.hear(event));
+        applied.events.iter().for_each(|event| self.handle_event(event));
         (self.watch)(&self.state, &applied.events);
         if self.state.changes_count() > 10_000 {
             drop(self.state.take_changes());
@@ -288,7 +288,7 @@ impl Farm {
         applied.results
     }
 
-    fn hear(&mut self, event: &Event) {
+    fn handle_event(&mut self, event: &Event) {
         let number = |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("jobs are numbered");
         let moved = match &event.fact {
             Fact::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
@@ -297,18 +297,18 @@ impl Farm {
         };
         let (worker, now) = (moved.worker.clone(), self.now);
         if let Some(run) = moved.run.filter(|_| moved.to == Some(StateKind::Cleaning)) {
-            self.plan.insert((now + CLEANING, Next::Report(worker.clone(), run)));
+            self.plan.insert((now + CLEANING_SECS, Action::Report(worker.clone(), run)));
         }
         let Some((number, epoch)) = moved.job.as_ref().map(number).zip(moved.epoch) else { return };
         let job = &mut self.jobs[number];
         let is_running = job.starts.len() > job.made_way.len();
         if moved.step == Some(Step::Acquire) {
             job.starts.extend((!is_running).then_some(now));
-            self.plan.insert((now + job.takes.max(1), Next::Return(worker.clone(), epoch)));
-            self.plan.insert((now + 1, Next::Renew(worker, epoch)));
+            self.plan.insert((now + job.takes.max(1), Action::Return(worker.clone(), epoch)));
+            self.plan.insert((now + 1, Action::Renew(worker, epoch)));
         } else if moved.step == Some(Step::EndLease) && moved.actor.as_deref() == Some(MAKE_WAY_ACTOR) && is_running {
             job.made_way.push(now);
-            self.plan.insert((now + 1, Next::Acquire(number)));
+            self.plan.insert((now + 1, Action::Acquire(number)));
         }
     }
 

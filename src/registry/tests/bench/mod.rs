@@ -73,7 +73,7 @@ pub(crate) struct Bench {
     /// The transitions that a command targeted but that did not happen.
     pub(crate) denied: BTreeSet<(StateKind, Step)>,
     /// Whether to record denied transitions.
-    pub(crate) noting: bool,
+    pub(crate) record_denied: bool,
 }
 
 impl Bench {
@@ -89,7 +89,7 @@ impl Bench {
             log: Vec::new(),
             taken: BTreeSet::new(),
             denied: BTreeSet::new(),
-            noting: true,
+            record_denied: true,
         }
     }
 
@@ -221,13 +221,13 @@ impl Bench {
     /// Returns the transitions that a single-command frame targets, as workers with their states and possible steps.
     fn attempts(&self, frame: &Frame) -> Vec<(WorkerId, StateKind, Vec<Step>)> {
         let [Request { command, .. }] = frame.requests.as_slice() else { return Vec::new() };
-        if !self.noting {
+        if !self.record_denied {
             return Vec::new();
         }
         let workers = self.workers();
         let mut attempts = Vec::new();
         for worker in workers.values() {
-            let steps = could_make(command, worker);
+            let steps = possible_steps(command, worker);
             if !steps.is_empty() {
                 attempts.push((worker.id.clone(), worker.state.kind(), steps));
             }
@@ -277,7 +277,7 @@ fn leaves_no_row_when_refused(request: &Request) -> bool {
 }
 
 /// Returns the steps that a command could cause on a worker.
-fn could_make(command: &Command, worker: &Worker) -> Vec<Step> {
+fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
     let it = |id: &WorkerId, steps: &[Step]| if *id == worker.id { steps.to_vec() } else { Vec::new() };
     match command {
         Command::OpenSession(open) => {

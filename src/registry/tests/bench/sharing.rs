@@ -26,12 +26,12 @@ const TEAMS: [&str; 6] = ["web", "mobile", "data", "deploy", "solo", "bots"];
 
 fn main() {
     // Skip the flags that Cargo adds.
-    let words: Vec<_> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    if words.first().is_none_or(|word| word == "day") {
-        let files: Vec<_> = words.iter().skip(1).map(|file| read(file)).collect();
+    let args: Vec<_> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
+    if args.first().is_none_or(|arg| arg == "day") {
+        let files: Vec<_> = args.iter().skip(1).map(|file| read(file)).collect();
         days(&if files.is_empty() { (1..=5).map(day::jobs).collect() } else { files });
     }
-    if words.first().is_none_or(|word| word == "cost") {
+    if args.first().is_none_or(|arg| arg == "cost") {
         memory_of_lines();
         cost();
     }
@@ -62,7 +62,7 @@ fn days(days: &[Vec<Job>]) {
         ("`share_by`", by_team()),
         ("`share_by`, `make_way`", Sharing { make_way: Some(nightly), ..by_team() }),
     ] {
-        let farms: Vec<_> = days.iter().map(|jobs| played(&sharing, jobs)).collect();
+        let farms: Vec<_> = days.iter().map(|jobs| simulate_day(&sharing, jobs)).collect();
         let mean = |of: &dyn Fn(&Farm) -> u64| farms.iter().map(of).sum::<u64>() as f64 / farms.len() as f64;
         let minutes = |seconds: f64| format!("{:.*}", usize::from(seconds < 595.0), seconds / 60.0);
         let waits = TEAMS.map(|team| {
@@ -77,7 +77,7 @@ fn days(days: &[Vec<Job>]) {
             [mean(&|it| it.free), mean(&|it| it.jobs.iter().map(lost).sum()), night].map(|s| s / 3600.0);
         let told = [true, false].map(|flood| {
             let counts =
-                |it: &Farm| day::told_well(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood);
+                |it: &Farm| day::estimate_accuracy(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood);
             100.0 * mean(&|it| counts(it).1 as u64) / mean(&|it| counts(it).0 as u64)
         });
         let (waits, had) = (waits.join(" | "), format!("{:.0}, {:.0} %", had("web"), had("bots")));
@@ -88,9 +88,9 @@ fn days(days: &[Vec<Job>]) {
     }
 }
 
-fn played(sharing: &Sharing, jobs: &[Job]) -> Farm {
+fn simulate_day(sharing: &Sharing, jobs: &[Job]) -> Farm {
     let mut farm = Farm::new(spec(sharing.clone()), &day::WORKERS);
-    farm.tells = true;
+    farm.record_estimates = true;
     jobs.iter().for_each(|job| _ = farm.add(job.clone()));
     farm.run_until(24 * HOUR);
     farm
@@ -145,9 +145,9 @@ fn cost() {
         ),
         ("none", Sharing::default()),
     ] {
-        let began = processor_time();
+        let began = cpu_time();
         pool.farm.set(long(sharing));
-        let change = processor_time() - began;
+        let change = cpu_time() - began;
         let (cycle, grant) = pool.measure();
         println!("| {name} | {change:.2?} | {cycle} | {grant} |");
     }
@@ -160,11 +160,11 @@ mod cost {
     use remuda_registry::{Command, Frame, Outcome, Request, Revision, SecretHash, WorkerId, apply};
 
     use super::rng::Rng;
-    use super::{Farm, Job, processor_time, receipt};
+    use super::{Farm, Job, cpu_time, receipt};
 
     const TEAMS: u64 = 1_000;
     /// The number of samples, whose median is reported.
-    const PARTS: usize = 21;
+    const SAMPLES: usize = 21;
     const CYCLES: u32 = 500;
 
     pub(super) struct Pool {
@@ -207,20 +207,20 @@ mod cost {
             let (stamp, requests) = (state.log_time(), vec![Request::unmarked(command)]);
             let (frame, revision) =
                 (Frame { term: 1, stamp, wall_ms: stamp.0, gap: false, requests }, state.revision());
-            let began = processor_time();
+            let began = cpu_time();
             let mut applied = apply(state, Revision(revision.0 + 1), 1, &frame);
-            let took = processor_time() - began;
+            let took = cpu_time() - began;
             (applied.results.remove(0).expect("the command is accepted"), took)
         }
 
         /// Measures a whole cycle, and the entry that accepts the receipt and grants the worker. Returns each as
         /// median, minimum and maximum in microseconds.
         pub(super) fn measure(&mut self) -> (String, String) {
-            let parts: Vec<_> = (0..PARTS).map(|_| (0..CYCLES).map(|_| self.cycle()).fold((0.0, 0.0), add)).collect();
+            let parts: Vec<_> = (0..SAMPLES).map(|_| (0..CYCLES).map(|_| self.cycle()).fold((0.0, 0.0), add)).collect();
             let spread = |mut parts: Vec<f64>| {
                 parts.sort_by(f64::total_cmp);
-                let [median, least, most] = [PARTS / 2, 0, PARTS - 1].map(|at| parts[at] * 1e6 / f64::from(CYCLES));
-                format!("{median:.1} µs ({least:.1} to {most:.1})")
+                let [median, min, max] = [SAMPLES / 2, 0, SAMPLES - 1].map(|at| parts[at] * 1e6 / f64::from(CYCLES));
+                format!("{median:.1} µs ({min:.1} to {max:.1})")
             };
             (spread(parts.iter().map(|part| part.0).collect()), spread(parts.iter().map(|part| part.1).collect()))
         }
@@ -257,7 +257,7 @@ mod cost {
     }
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
 }
 

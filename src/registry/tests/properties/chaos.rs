@@ -67,7 +67,7 @@ impl Chaos {
             seq: 0,
             accounts: 0,
         };
-        chaos.bench.noting = false;
+        chaos.bench.record_denied = false;
         let voters = (1..=3).map(ReplicaId).collect();
         let bootstrap = Bootstrap { cluster: ClusterId::from("test"), unix_ms: 1, voters };
         chaos.entry(vec![Request::unmarked(Command::Bootstrap(bootstrap))]);

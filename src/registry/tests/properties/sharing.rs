@@ -64,16 +64,16 @@ fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_i
     let mut farm = Farm::new(spec(Sharing { share_by: Some("team".into()), ..nightlies_make_way() }), &day::WORKERS);
     day::jobs(1).into_iter().filter(|job| job.at < 12 * HOUR).for_each(|job| _ = farm.add(job));
     farm.run_until(8 * HOUR);
-    farm.tells = true;
+    farm.record_estimates = true;
     farm.run_until(10 * HOUR);
     // The flood is not told: that takes long, and others come later and go first.
-    farm.tells = false;
+    farm.record_estimates = false;
     farm.run_until(10 * HOUR + MIN);
-    farm.tells = true;
+    farm.record_estimates = true;
     farm.run_until(13 * HOUR);
     let ((web, _), (_, solo)) = (day::waits(&farm, "web"), day::waits(&farm, "solo"));
     assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
-    let (all, well) = day::told_well(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
+    let (all, well) = day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
     assert!(all > 300 && well * 10 >= all * 9, "{well} of {all} were told between half and twice their wait");
 }
 
@@ -84,11 +84,11 @@ fn a_team_with_fewer_goes_first_until_both_have_as_many_and_is_told_so() {
     let mobile = add(&mut farm, 8, &Job::of("mobile", 20, HOUR));
     farm.run_until(30);
     let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().expect("both wait");
-    let told = |standing: &remuda_registry::queue::Standing| {
+    let estimated_wait = |standing: &remuda_registry::queue::Standing| {
         let team = standing.team.as_ref().expect("the pool has teams");
         (standing.ahead, team.own.has, team.others.iter().map(|rival| (rival.has, rival.jobs)).collect::<Vec<_>>())
     };
-    assert_eq!([told(&web), told(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
+    assert_eq!([estimated_wait(&web), estimated_wait(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
     farm.run_until(300);
     assert_eq!(started(&farm, &mobile), 5);
     assert!(mobile[..4].iter().all(|job| farm.jobs[*job].starts[0] < farm.jobs[10].starts[0]));
