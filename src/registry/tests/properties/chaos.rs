@@ -1,4 +1,4 @@
-//! A generator of commands that knows what would be sensible, and now and then does not care.
+//! A random command generator that mostly produces valid commands, and occasionally stale or invalid ones.
 
 mod commands;
 mod new_cluster;
@@ -27,16 +27,16 @@ use crate::bench::rng::Rng;
 use crate::bench::{Bench, agent, is_cleaning, moved, receipt, session_of};
 use crate::kinds;
 
-/// Agents, each with its own workers.
+/// The number of agents, each with its own workers.
 const AGENTS: u64 = 5;
-/// Workers of an agent.
+/// The number of workers per agent.
 const WORKERS: u64 = 6;
-/// Pools that always exist.
+/// The number of pools that always exist.
 const POOLS: u64 = 3;
-/// The probe of each of them.
+/// The name of the probe that each of the permanent pools has.
 const PROBE: &str = "db";
 
-/// A bench and what its clients, agents and operators remember.
+/// A test bench driven by random commands, with the state that its simulated clients, agents and operators keep.
 pub(crate) struct Chaos {
     pub(crate) bench: Bench,
     pub(crate) accepted: BTreeMap<&'static str, u64>,
@@ -48,7 +48,7 @@ pub(crate) struct Chaos {
     requests: Vec<(RequestMark, Command)>,
     marks: Vec<(Revision, Digest)>,
     seq: u64,
-    /// Commands about accounts.
+    /// The number of account commands generated so far.
     accounts: u64,
 }
 
@@ -79,7 +79,7 @@ impl Chaos {
         chaos
     }
 
-    /// Raises the feature level to the highest, and has two more replicas vote.
+    /// Raises the feature level to the highest and adds two more voters.
     pub(crate) fn upgrade(&mut self) {
         for level in self.bench.state.feature_level() + 1..=limits::FEATURE_LEVEL {
             self.entry(vec![Request::unmarked(Command::RaiseFeatureLevel { level })]);
@@ -87,7 +87,7 @@ impl Chaos {
         self.bench.membership(1..=5);
     }
 
-    /// One random command, and time goes on.
+    /// Advances time by a random amount and applies one entry of random commands.
     pub(crate) fn step(&mut self) {
         self.bench.now += match self.rng.below(1_000) {
             0..=699 => self.rng.below(400),
@@ -100,7 +100,7 @@ impl Chaos {
         }
         self.bench.gap = self.rng.chance(5);
         if self.rng.chance(10) {
-            // An entry that a leader of the past has stamped, and whose clock was ahead.
+            // Simulate an entry stamped by an earlier leader whose clock was ahead.
             self.bench.stamp = Some((self.bench.term - 1, self.bench.now + 7_200_000));
         }
         let pending = due(&self.bench.state);
@@ -124,7 +124,7 @@ impl Chaos {
         if self.bench.state.feature_level() >= limits::COUNT_LEVEL && self.bench.revision.is_multiple_of(16) {
             requests.push(self.acquire_all());
         }
-        // Not always: what is wholly refused must be seen to change nothing.
+        // Add these only sometimes, so that some entries are refused entirely and can be checked to change nothing.
         if self.bench.state.feature_level() >= limits::ACCOUNTS_LEVEL && self.bench.revision.is_multiple_of(4) {
             requests.push(Request::unmarked(self.account()));
         }
@@ -141,7 +141,8 @@ impl Chaos {
         }
     }
 
-    /// Has a job that makes way take a free worker, and another wait for that one: by chance leases end before anybody is asked.
+    /// Forces a preemption: a preemptible job takes a free worker and another job waits for it. With random commands
+    /// alone, leases end before any is preempted.
     fn wait_for_who_makes_way(&mut self) {
         let is_shared = self.bench.state.pool(&pool(0)).is_some_and(|pool| pool.spec.placement.sharing.is_set());
         let is_free = |worker: &&Worker| worker.id.pool == pool(0) && worker.state.kind() == StateKind::Available;
@@ -157,7 +158,7 @@ impl Chaos {
         self.entry(vec![Request::unmarked(Command::AskToMakeWay { pool: pool(0) })]);
     }
 
-    /// One of what is due: each kind as often as another, so that what is rare happens too.
+    /// Picks one of the due commands, giving each kind the same probability so that rare kinds run too.
     fn pending(&mut self, pending: &[Command]) -> Option<Command> {
         let kinds: BTreeSet<_> = pending.iter().map(Command::name).collect();
         let kind = *self.rng.pick(&kinds.into_iter().collect::<Vec<_>>())?;
@@ -165,7 +166,7 @@ impl Chaos {
         self.rng.pick(&fit).map(|command| (*command).clone())
     }
 
-    /// Applies an entry and remembers what its callers would.
+    /// Applies an entry and records the results that its callers would keep.
     pub(crate) fn entry(&mut self, requests: Vec<Request>) -> Applied {
         let commands: Vec<_> = requests.iter().map(|request| request.command.clone()).collect();
         let applied = self.bench.entry(requests);
@@ -247,7 +248,7 @@ impl Chaos {
         }
     }
 
-    /// A worker in one of these states; now and then any worker.
+    /// Picks a worker in one of these states, or occasionally any worker.
     fn worker(&mut self, states: &[StateKind]) -> Option<Worker> {
         let all: Vec<_> = self.bench.workers().into_values().collect();
         if self.rng.chance(30) {
@@ -257,7 +258,7 @@ impl Chaos {
         self.rng.pick(&fit).cloned()
     }
 
-    /// The newest token; now and then a wrong one.
+    /// Returns the correct token, or occasionally a stale one.
     fn token(&mut self, right: Token) -> Token {
         if self.rng.chance(40) { Token(right.0.saturating_sub(self.rng.below(5))) } else { right }
     }
@@ -286,8 +287,8 @@ impl Chaos {
         made.unwrap_or(Command::Tick)
     }
 
-    /// Pools are deleted at once in which more wait than one entry ends: the first takes all that it may end, and each of the
-    /// others is left with the one that waits in it.
+    /// Deletes many pools in one entry, with more waiters than the entry may end. The first pool uses up the entry's
+    /// budget, so each of the others keeps its one waiter.
     pub(crate) fn crowded_pools(&mut self) {
         let pools: Vec<_> = (0..60).map(|number| PoolId::from(format!("crowded-{number}"))).collect();
         let create = |pool: &PoolId| {
@@ -308,7 +309,7 @@ impl Chaos {
         assert_eq!(left, pools.len(), "one entry has emptied more pools than it may");
     }
 
-    /// An acquire that waits long in a pool.
+    /// Builds an acquire that waits for a long time in `pool`.
     fn waits_in(&mut self, pool: &PoolId, selector: Selector) -> Request {
         let mut command = self.acquire();
         if let Command::AcquireWorker(acquire) = &mut command {
@@ -318,8 +319,8 @@ impl Chaos {
         Request::unmarked(command)
     }
 
-    /// Workers that no waiter wants get a label that as many waiters want, in one entry: those of the first pool take all the
-    /// grants that it may make, and each of the others has one pending.
+    /// Relabels workers in many pools in one entry, so that they all match waiting acquires. The first pool uses up the
+    /// entry's grant budget, so each of the others has one grant pending.
     pub(crate) fn crowd_in_many_pools(&mut self) {
         let pools: Vec<_> = (0..=100).map(|number| PoolId::from(format!("many-{number}"))).collect();
         let create = |pool: &PoolId| {
@@ -349,8 +350,8 @@ impl Chaos {
         assert_eq!(pending.count(), pools.len() - 1, "each pool but the first has grants pending");
     }
 
-    /// `size` workers that no waiter wants get a label that as many waiters want, in one entry. Returns how many grants
-    /// each entry made.
+    /// Relabels `size` workers in one entry, so that they match as many waiting acquires. Returns the number of grants
+    /// that each entry made.
     pub(crate) fn crowd(&mut self, size: u64) -> Vec<usize> {
         let gpu = Requirement { key: "gpu".into(), condition: Condition::Exists };
         let workers: Vec<_> = (0..size).map(|index| WorkerId::new(pool(0), format!("crowd-{index}"))).collect();
@@ -391,7 +392,7 @@ impl Chaos {
     }
 }
 
-/// An agent of its own opens a session for a crowd of workers.
+/// Builds the request with which a dedicated agent opens a session for many workers.
 fn crowd_opens(incarnation: u64, workers: &[WorkerId], labels: &Labels) -> Request {
     let presence = |worker: &WorkerId| WorkerPresence {
         worker: worker.clone(),
@@ -424,7 +425,7 @@ fn secret(number: u64) -> SecretHash {
     SecretHash(hash)
 }
 
-/// Short times, so that everything happens within a run.
+/// Returns pool settings with short durations, so that every timeout occurs within a run.
 fn spec(number: u64) -> PoolSpec {
     let mut spec = PoolSpec::default();
     spec.lease.ttl = Millis::secs(8);
@@ -443,7 +444,7 @@ fn spec(number: u64) -> PoolSpec {
     spec.faults.exit_codes = [(75, Declaration::Broken), (76, Declaration::DoNotReuse)].into();
     (spec.maintenance.probation, spec.maintenance.flaps) = (2, 3);
     spec.maintenance.flap_window = Millis::mins(10);
-    // One worker is enough to suspect a probe, and almost any step.
+    // Let a single failing worker open the breaker of a probe or of almost any step.
     spec.breaker = BreakerRules { share_permille: 1, workers: 1, window: Millis::mins(5) };
     spec.plan.probes.push(Probe {
         name: PROBE.into(),

@@ -1,11 +1,9 @@
-//! Golden logs: the log of each release, which every later one must replay to the same digests.
+//! Golden logs: each release has a recorded log, which every later release must replay to the same digests.
 //!
-//! A file is one line per entry: revision, term, the state's digest after it, and the frame in hexadecimal, or the voters
-//! of a membership. This release's is written by `make golden`, from random commands of which every kind is in it, with a
-//! step to each feature level. Once released it is never written again, and what apply does differently then needs a higher
-//! feature level.
-//!
-//! Never here: what a log should do; the properties and scripts say that.
+//! A file has one line per entry: the revision, the term, the state's digest after the entry, and either the frame in
+//! hexadecimal or the voters of a membership. `make golden` writes the current release's file from random commands,
+//! covering every kind of command and every feature level. A released file is never rewritten, so any later change to
+//! the behavior of `apply` needs a higher feature level.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -17,15 +15,16 @@ use crate::bench::Content;
 use crate::chaos::Chaos;
 use crate::kinds;
 
-/// Set to write this release's file anew.
+/// The environment variable that makes the test rewrite the current release's log.
 const WRITE: &str = "REMUDA_WRITE_GOLDEN";
-/// The run that is kept.
+/// The seed of the recorded run.
 const SEED: u64 = 1;
-/// Commands at least: enough for lives from registration to retirement, few enough for a file of some hundred kilobytes.
+/// The minimum number of commands. It covers worker lifecycles from registration to retirement, and keeps the file to a
+/// few hundred kilobytes.
 const COMMANDS_MIN: usize = 1_000;
-/// And at most, until every kind was accepted.
+/// The maximum number of commands to generate while waiting for every kind to be accepted.
 const COMMANDS_MAX: usize = 10_000;
-/// Before the voters of a membership.
+/// The prefix that marks a membership entry in the file.
 const VOTERS: &str = "voters:";
 
 fn package() -> PathBuf {
@@ -36,7 +35,7 @@ fn folder() -> PathBuf {
     package().join("tests/golden")
 }
 
-/// Whether this version is among those in `tests/releases`.
+/// Returns `true` if this version is listed in `tests/releases`.
 fn is_released(version: &str) -> bool {
     let list = fs::read_to_string(package().join("../../tests/releases")).expect("the list of releases can be read");
     list.lines().any(|line| line.split_whitespace().nth(1) == Some(version))
@@ -54,7 +53,7 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
-/// What an entry holds, as a word.
+/// Formats an entry's payload as one field of a line.
 fn word(content: &Content) -> String {
     match content {
         Content::Frame(bytes) => hex(bytes),
@@ -69,7 +68,7 @@ fn content(word: &str) -> Option<Content> {
     voters.split(',').map(|voter| Some(ReplicaId(voter.parse().ok()?))).collect::<Option<_>>().map(Content::Membership)
 }
 
-/// Replays a log and gives it back as its lines should be.
+/// Replays a log and returns it in the file format, with the resulting digests.
 fn replayed(log: &[(u64, u64, Content)]) -> Result<String, String> {
     let (mut state, mut text) = (State::new(), String::new());
     for (revision, term, content) in log {
@@ -80,7 +79,7 @@ fn replayed(log: &[(u64, u64, Content)]) -> Result<String, String> {
     Ok(text)
 }
 
-/// The entries of a file.
+/// Parses the entries of a golden log, or returns `None` if it is malformed.
 fn parsed(text: &str) -> Option<Vec<(u64, u64, Content)>> {
     let entry = |line: &str| {
         let mut words = line.split(' ');
@@ -90,10 +89,10 @@ fn parsed(text: &str) -> Option<Vec<(u64, u64, Content)>> {
     text.lines().map(entry).collect()
 }
 
-/// A log in which every kind of command was accepted.
+/// Generates a log in which every kind of command was accepted.
 fn written() -> String {
     let mut chaos = Chaos::new(SEED);
-    // These take a crowd, whose thousands of commands would be most of the file.
+    // These commands need thousands of waiters, which would make up most of the file.
     let crowded = ["EmptyPool", "GrantOwed"];
     let wanted = || kinds::floors().filter(|(kind, least)| *least > 0 && !crowded.contains(kind));
     let lacks = |chaos: &Chaos| wanted().any(|(kind, _)| !chaos.accepted.contains_key(kind));
@@ -138,7 +137,7 @@ fn every_release_s_log_replays_to_its_digests() {
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
     let files = fs::read_dir(folder()).expect("the folder of logs can be read");
     let files = files.map(|file| file.expect("its entries too").path());
-    // Beside them are the data folders that the releases left; the cluster tests open those.
+    // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();
     files.sort();
     for file in files {

@@ -1,15 +1,15 @@
-//! Every kind of command and of operators' orders, and how often each must be accepted in a run.
+//! Lists every kind of command and operator action, with the minimum number of times that each must be accepted in a
+//! run.
 //!
-//! The tables name the registry's enums kind by kind, so that a new one does not compile before it has a floor here.
-//!
-//! Never here: how a kind is come to; the chaos knows.
+//! The lists are matched exhaustively against the registry's enums, so a new variant does not compile until it has a
+//! minimum here.
 
 use remuda_registry::Command;
 use remuda_registry::command::Operation;
 
 macro_rules! kinds {
     ($of:ident, $name:ident, $floors:ident: $($kind:ident >= $least:literal),+ $(,)?) => {
-        /// How often each must be accepted.
+        /// The minimum number of times that each kind must be accepted.
         const $floors: &[(&str, u64)] = &[$((stringify!($kind), $least)),+];
 
         const fn $name(of: &$of) -> &'static str {
@@ -20,7 +20,7 @@ macro_rules! kinds {
 
 kinds! {
     Command, command, COMMANDS:
-    // A group is bootstrapped once.
+    // A cluster is bootstrapped only once.
     Bootstrap >= 1,
     CreatePool >= 100,
     UpdatePool >= 100,
@@ -51,13 +51,13 @@ kinds! {
     Trim >= 100,
     ReportDigest >= 100,
     Tick >= 100,
-    // A run begins at the first level and goes up to the highest.
+    // A run starts at the first feature level and is upgraded to the highest.
     RaiseFeatureLevel >= 1,
-    // From the second level on.
+    // These require feature level 2.
     AcquireWorkers >= 100,
     CreateAccount >= 100,
     RemoveAccount >= 100,
-    // From the third on.
+    // These require feature level 3.
     CreateTeamAccount >= 50,
     RecheckWorker >= 50,
     StopJob >= 50,
@@ -79,17 +79,18 @@ kinds! {
     OfLease >= 100,
 }
 
-/// Renewals are counted beside the commands that bring them.
+/// The kind under which individual renewals are counted, in addition to the commands that carry them.
 pub(crate) const RENEWAL: &str = "Renewal";
 
-/// What a command counts as: its kind, and that of the order in it, with the one that it is about a lease.
+/// Returns the kinds that a command counts as: its own, that of its operation, and that of any operation nested in
+/// `OfLease`.
 pub(crate) fn of(of: &Command) -> impl Iterator<Item = &'static str> {
     let order = if let Command::Operate { operation: order, .. } = of { Some(order) } else { None };
     let inner = if let Some(Operation::OfLease { operation: order, .. }) = order { Some(order.as_ref()) } else { None };
     [command(of)].into_iter().chain(order.map(operation)).chain(inner.map(operation))
 }
 
-/// All kinds with their floors.
+/// Returns every kind with its minimum count.
 pub(crate) fn floors() -> impl Iterator<Item = (&'static str, u64)> {
     COMMANDS.iter().chain(OPERATIONS).copied().chain([(RENEWAL, 100)])
 }

@@ -1,8 +1,8 @@
-//! Properties of the registry under random commands.
+//! Property tests of the registry under random commands.
 //!
-//! A seed is a run of more than ten thousand commands, most of them sensible, some stale or wrong. The bench asserts
-//! after each that `check()` holds and that a refusal changed nothing; here the rest is asserted. A failure names its
-//! seed; `REMUDA_SEED=n` runs that one alone.
+//! Each seed gives a run of more than ten thousand commands, most of them valid and some stale or invalid. After each
+//! entry, the bench asserts that `check()` succeeds and that refusals changed nothing. The remaining properties are
+//! asserted here. A failure reports its seed, and `REMUDA_SEED=n` runs only that seed.
 
 #[path = "../bench/mod.rs"]
 mod bench;
@@ -16,13 +16,14 @@ use chaos::Chaos;
 use remuda_registry::limits::DUE_MAX;
 use remuda_registry::{Command, Request, State, due};
 
-/// Commands per run at least.
+/// The minimum number of commands per run.
 const COMMANDS: usize = 25_000;
-/// And at most, until every kind was accepted often enough: what is rare is up to chance.
+/// The maximum number of commands per run. A run continues past the minimum until every kind has been accepted often
+/// enough.
 const COMMANDS_MAX: usize = 40_000;
-/// Every so many pools are deleted in which more wait than one entry ends.
+/// The number of commands between deletions of pools that have more waiters than one entry may end.
 const CROWD_EVERY: usize = 8_000;
-/// Runs in one test.
+/// The number of seeds that one test runs.
 const SEEDS: u64 = 3;
 
 fn seeds() -> Vec<u64> {
@@ -32,7 +33,7 @@ fn seeds() -> Vec<u64> {
     }
 }
 
-/// Applies what is due until nothing is, and asserts that this ends in time.
+/// Applies due commands until none remain, and asserts that this takes a bounded number of rounds.
 fn settle(chaos: &mut Chaos) {
     let (mut rounds, mut pending) = (0, 0);
     loop {
@@ -49,7 +50,7 @@ fn settle(chaos: &mut Chaos) {
     }
 }
 
-/// The same state from disk and from the log.
+/// Asserts that reloading from storage, and optionally replaying the log, reproduces the state.
 fn assert_restored(chaos: &Chaos, with_replay: bool) {
     let digest = chaos.bench.state.digest();
     let reloaded = chaos.bench.reloaded();
@@ -61,18 +62,18 @@ fn assert_restored(chaos: &Chaos, with_replay: bool) {
     }
 }
 
-/// The kinds that were accepted too rarely, and how often.
+/// Returns the kinds that have been accepted too rarely, each with a description of its count.
 fn rare(chaos: &Chaos) -> Vec<(&'static str, String)> {
     let accepted = |kind: &str| chaos.accepted.get(kind).copied().unwrap_or(0);
     let rare = kinds::floors().filter(|(kind, least)| accepted(kind) < *least);
     rare.map(|(kind, least)| (kind, format!("{kind} {} of {least}", accepted(kind)))).collect()
 }
 
-/// One run.
+/// Runs the random commands of one seed.
 fn run(seed: u64) {
     let mut chaos = Chaos::new(seed);
     for number in 0..COMMANDS_MAX {
-        // A crowd in many pools, at the end, has its grants pending.
+        // `GrantOwed` is covered by `crowd_in_many_pools` at the end of the run.
         if number >= COMMANDS && rare(&chaos).iter().all(|(kind, _)| *kind == "GrantOwed") {
             break;
         }
@@ -92,7 +93,7 @@ fn run(seed: u64) {
     }
     settle(&mut chaos);
     assert_restored(&chaos, true);
-    // Last, for its workers would be in the way.
+    // Run this last, because its many workers would distort the other commands.
     chaos.crowd_in_many_pools();
     settle(&mut chaos);
     println!("seed {seed}: accepted {:?}, refused {:?}", chaos.accepted, chaos.refused);
@@ -163,7 +164,7 @@ fn a_mixed_pair_agrees_below_level_2() {
             chaos.bench.membership(1..=3 + number / 100 % 3);
         }
     }
-    // The replica of release 0.1.0: it does not look at memberships.
+    // Simulate a replica of release 0.1.0, which ignores membership entries.
     let mut earlier = State::new();
     for (revision, term, content) in chaos.bench.log.iter().filter(|(.., content)| matches!(content, Content::Frame(_)))
     {

@@ -1,6 +1,6 @@
-//! Shared pools: stories of `share_by`, `make_way` and limits, and a busy pool under random faults.
+//! Tests shared pools, with scenarios for `share_by`, `make_way` and limits, and a busy pool under random faults.
 //!
-//! Stories that name a report are what users of that system have met.
+//! A scenario that cites an issue reproduces a problem that users of that project reported.
 
 mod random;
 
@@ -22,7 +22,7 @@ fn nightlies_make_way() -> Sharing {
     Sharing { make_way: Some(among("team", &["nightly"])), ..Sharing::default() }
 }
 
-/// For each value of the label `group`.
+/// Returns sharing settings that limit each value of the label `group` to `workers`.
 fn limited(workers: u32) -> Sharing {
     Sharing {
         limits: vec![Limit { jobs: Selector::default(), each: Some("group".into()), workers }],
@@ -30,7 +30,7 @@ fn limited(workers: u32) -> Sharing {
     }
 }
 
-/// On which every invariant is judged after each entry that did something.
+/// Creates a simulated pool that checks every invariant after each entry that emits events.
 fn farm(sharing: Sharing, kinds: &[(&str, u64)]) -> Farm {
     let mut farm = Farm::new(spec(sharing), kinds);
     farm.watch = Box::new(|state, events| assert_eq!(if events.is_empty() { Ok(()) } else { state.check() }, Ok(())));
@@ -66,7 +66,7 @@ fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_i
     farm.run_until(8 * HOUR);
     farm.record_estimates = true;
     farm.run_until(10 * HOUR);
-    // The flood is not told: that takes long, and others come later and go first.
+    // Skip estimates for the flood. They are slow to compute, and later jobs overtake the flood anyway.
     farm.record_estimates = false;
     farm.run_until(10 * HOUR + MIN);
     farm.record_estimates = true;
@@ -138,7 +138,7 @@ fn a_job_for_a_rare_worker_does_not_starve_behind_its_own_team() {
     assert_eq!(started(&farm, &[rare]), 1);
 }
 
-/// digitaldrywood/detent#2165.
+/// Reproduces the starvation reported in digitaldrywood/detent#2165.
 #[test]
 fn a_team_that_always_has_urgent_jobs_starves_no_other() {
     let mut farm = farm(by_team(), &[("std", 1)]);
@@ -156,14 +156,14 @@ fn who_has_stood_for_longer_than_a_lease_can_last_goes_first() {
     farm.add(Job::of("big", 0, HOUR));
     farm.run_until(11);
     farm.set(spec);
-    // Each of these has no worker, and comes before the one before it has ended.
+    // Each new team holds no worker, and its job arrives before the previous one has ended.
     (0..40).for_each(|number| _ = farm.add(Job::of(&format!("new-{number}"), 12 + 20 * number, 20)));
     let late = farm.add(Job::of("big", 20, 20));
     farm.run_until(200);
     assert!(farm.jobs[late].waited().is_some_and(|waited| (100..130).contains(&waited)), "{:?}", farm.jobs[late]);
 }
 
-/// hail-is/hail#9464.
+/// Reproduces the problem reported in hail-is/hail#9464.
 #[test]
 fn a_job_that_wants_more_than_its_share_gets_it() {
     let mut farm = farm(by_team(), &[("std", 6)]);
@@ -197,7 +197,7 @@ fn share_by_counts_the_leases_and_waiters_that_are_there() {
     assert_eq!((started(&farm, &[solo]), started(&farm, &[3])), (1, 0));
 }
 
-/// timgit/pg-boss#756, agenda/agenda#304.
+/// Reproduces the problem reported in timgit/pg-boss#756 and agenda/agenda#304.
 #[test]
 fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
     let mut farm = farm(limited(2), &[("std", 3)]);
@@ -213,7 +213,8 @@ fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
     assert!(matches!(refused, Err(Refusal::LimitReached { .. })), "{refused:?}");
 }
 
-/// PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546, kestra-io/kestra#16579.
+/// Reproduces the problems reported in PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546 and
+/// kestra-io/kestra#16579.
 #[test]
 fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
     let mut farm = farm(limited(1), &[("a", 1), ("b", 3)]);
@@ -271,7 +272,7 @@ fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
     assert_eq!(farm.state.usage(&pool()).map(|(_, usage)| usage.made_way).sum::<u64>(), 1);
 }
 
-/// kubernetes-sigs/kueue#13662.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#13662.
 #[test]
 fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
     let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
@@ -281,7 +282,7 @@ fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
     assert_eq!((stopped(&farm), started(&farm, &[wide])), (vec![1, 2], 1));
 }
 
-/// kubernetes-sigs/kueue#13797.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#13797.
 #[test]
 fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
     let mut farm = farm(nightlies_make_way(), &[("a", 1), ("b", 1)]);
@@ -294,7 +295,7 @@ fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
     assert_eq!(started(&farm, &[urgent]), 1);
 }
 
-/// kubernetes-sigs/kueue#1866.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#1866.
 #[test]
 fn an_earlier_job_for_which_nobody_can_make_way_keeps_no_later_one_from_asking() {
     let mut farm = farm(nightlies_make_way(), &[("std", 1), ("gpu", 1)]);

@@ -1,13 +1,14 @@
-//! Golden scripts: what each command answers, what it tells watchers, and what it changes.
+//! Golden scripts, which record each command's response, its events and its changes to workers.
 //!
-//! A script in `testscripts/<area>/<scenario>` holds commands and, below `---`, what came of them: the answer at its
-//! revision, each event (`*`), and each worker's row where it changed (`=`, or `-` where it is gone).
-//! `UPDATE_GOLDENFILES=1` writes the outputs anew; read them before you believe them.
+//! A script in `testscripts/<area>/<scenario>` lists commands and, below `---`, their output: the response with its
+//! revision, each event (`*`), and each worker that changed (`=`) or was removed (`-`). `UPDATE_GOLDENFILES=1`
+//! regenerates the output, which you should review before committing it.
 //!
-//! Invariants
-//! * Every pair of state and step in the transition table has a script: legal pairs are taken somewhere, illegal ones
-//!   are tried somewhere and never taken.
-//! * After each script the state loads from its rows and replays from its log to the same digest.
+//! # Invariants
+//!
+//! * Every pair of state and step in the transition table is covered. Each legal pair occurs in some script, and each
+//!   illegal pair is attempted and never occurs.
+//! * After each script, loading the state from its rows and replaying its log both give the same digest.
 
 #[path = "../bench/mod.rs"]
 mod bench;
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use remuda_registry::worker::{StateKind, Step, next};
 use script::Script;
 
-/// All scripts, sorted.
+/// Returns the paths of all scripts, sorted.
 fn scripts() -> Vec<PathBuf> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     let root = Path::new(&package).join("testscripts");
@@ -35,7 +36,8 @@ fn scripts() -> Vec<PathBuf> {
     scripts
 }
 
-/// Runs one script; `Err` says where its output differs. With `update` its output is written anew instead.
+/// Runs one script, and returns an error with the first differing line if its output has changed. With `update`,
+/// rewrites the expected output instead.
 fn run(path: &Path, update: bool) -> Result<Script, String> {
     let name = format!("{}", path.display());
     let expected = fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;

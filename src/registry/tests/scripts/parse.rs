@@ -1,7 +1,7 @@
-//! Words of a script to commands of the registry.
+//! Parses the lines of a script into registry commands.
 //!
-//! What is left out is what the truth of the moment would be: `return w1` returns the live lease of `w1`, `report w1`
-//! reports its open run, clean, under its session. What is stale is written out: `report w1 run=3`.
+//! Omitted arguments default to the current state: `return w1` returns the live lease of `w1`, and `report w1` reports
+//! its open run as clean under its session. Stale values must be given explicitly, as in `report w1 run=3`.
 
 mod accounts;
 mod args;
@@ -34,13 +34,13 @@ use settings::{spec, update_pool};
 
 type Parsed<T> = Result<T, Box<dyn Error>>;
 
-/// `w1` is a worker of pool `ci`, `p/w1` one of pool `p`.
+/// Parses a worker ID. `w1` is a worker of the pool `ci`, and `p/w1` a worker of the pool `p`.
 pub(crate) fn worker_id(text: &str) -> WorkerId {
     let (pool, name) = text.split_once('/').unwrap_or(("ci", text));
     WorkerId::new(pool, name)
 }
 
-/// Any text's stand-in for a hash.
+/// Builds a fake secret hash from the bytes of `text`.
 fn secret(text: &str) -> SecretHash {
     let mut hash = [0; 32];
     let bytes = text.as_bytes();
@@ -49,7 +49,8 @@ fn secret(text: &str) -> SecretHash {
     SecretHash(hash)
 }
 
-/// `c/7` is numbered, anything else named. (A `#` would begin a comment.)
+/// Parses a request ID. `c/7` is a numbered ID and anything else is a named one. The separator is `/` because `#`
+/// starts a comment.
 fn request_id(text: &str) -> Parsed<RequestId> {
     Ok(match text.split_once('/') {
         Some((client, seq)) => RequestId::Numbered { client: ClientId::from(client), seq: seq.parse()? },
@@ -65,7 +66,7 @@ fn identity(text: &str) -> Identity {
     Identity(identity)
 }
 
-/// The request of a line; `id=` gives it a mark.
+/// Parses a line into a request. An `id=` argument gives it a mark.
 pub(crate) fn request(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Request> {
     let mark = mark(script, args)?;
     let command = command(script, name, args)?;
@@ -76,7 +77,8 @@ pub(crate) fn request(script: &Script, name: &str, args: &mut Args<'_>) -> Parse
     Ok(Request { mark, command })
 }
 
-/// `id=c/1 [not_after=60s] [retry=yes] [answered_below=1] [identity=text]`; `not_after` counts from the bootstrap.
+/// Parses `id=c/1 [not_after=60s] [retry=yes] [answered_below=1] [identity=text]`. `not_after` is measured from
+/// bootstrap.
 fn mark<'a>(script: &Script, args: &mut Args<'a>) -> Parsed<Option<(RequestMark, Option<&'a str>)>> {
     let Some(id) = args.key("id") else { return Ok(None) };
     let not_after = args.millis("not_after")?;
@@ -139,7 +141,7 @@ fn command(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> 
     })
 }
 
-/// Commands that name a worker and the token they believe in.
+/// Parses the timed commands, which take a worker and its expected token.
 fn timed(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> {
     let (worker, row) = worker(script, args)?;
     let newest = row.as_ref().map_or(Token(0), |row| row.token);
@@ -179,7 +181,7 @@ fn bootstrap(args: &mut Args<'_>) -> Parsed<Command> {
     }))
 }
 
-/// `open a1 w1 w2 [inc=2] [machine=m1] [boot=b1] [key=k] [labels=a:b,c:d] [lost=w1] [epoch=3]`.
+/// Parses `open a1 w1 w2 [inc=2] [machine=m1] [boot=b1] [key=k] [labels=a:b,c:d] [lost=w1] [epoch=3]`.
 fn open(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let agent = args.need()?;
     let labels: Labels = pairs(args.key("labels"));
@@ -212,13 +214,14 @@ fn open(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     Ok(Command::OpenSession(Box::new(open)))
 }
 
-/// `a:b,c:d`.
+/// Parses labels in the form `a:b,c:d`.
 fn pairs(text: Option<&str>) -> Labels {
     let pairs = text.unwrap_or_default().split(',').filter_map(|pair| pair.split_once(':'));
     pairs.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-/// `a:b` must be so, `!a` must be absent, `a` present.
+/// Parses a selector. `a:b` requires that value, `a` requires the label to be present, and `!a` requires it to be
+/// absent.
 fn selector(text: Option<&str>) -> Selector {
     let terms = text.unwrap_or_default().split(',').filter(|term| !term.is_empty());
     let requirement = |term: &str| match (term.split_once(':'), term.strip_prefix('!')) {
@@ -229,7 +232,8 @@ fn selector(text: Option<&str>) -> Selector {
     Selector::new(terms.map(requirement).collect())
 }
 
-/// `acquire j1 [count=2] [pool=ci] [select=os:linux] [name=w1] [key=nightly] [secret=s] [ttl=10s] [wait=60s] [priority=5]`.
+/// Parses `acquire j1 [count=2] [pool=ci] [select=os:linux] [name=w1] [key=nightly] [secret=s] [ttl=10s] [wait=60s]
+/// [priority=5]`.
 fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
     let job = args.need()?;
     let acquire = Box::new(AcquireWorker {
@@ -260,7 +264,7 @@ fn cancel(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     Ok(Command::CancelAcquire { request, not_after })
 }
 
-/// `renew w1 w2 [epoch=3] [secret=j1] [ttl=10s]`.
+/// Parses `renew w1 w2 [epoch=3] [secret=j1] [ttl=10s]`.
 fn renew(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (epoch, ttl, given) = (args.token("epoch")?, args.millis("ttl")?, args.key("secret"));
     let mut renewals = Vec::new();
@@ -279,7 +283,7 @@ fn renew(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     Ok(Command::RenewLeases { renewals })
 }
 
-/// `return w1 [job=j1] [epoch=3] [secret=j1] [outcome=broken] [exit=75]`.
+/// Parses `return w1 [job=j1] [epoch=3] [secret=j1] [outcome=broken] [exit=75]`.
 fn begin_return(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (worker, row) = worker(script, args)?;
     let lease = row.as_ref().and_then(|row| row.lease());
@@ -302,7 +306,7 @@ fn begin_return(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     })
 }
 
-/// `progress w1 queued|started [run=3] [session=1]`.
+/// Parses `progress w1 queued|started [run=3] [session=1]`.
 fn progress(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (worker, row) = worker(script, args)?;
     let stage = match args.need()? {
@@ -323,7 +327,7 @@ pub(crate) fn declared(text: &str) -> Parsed<Declaration> {
     })
 }
 
-/// `unfence ci nightly [actor=alice] [reason=why]`.
+/// Parses `unfence ci nightly [actor=alice] [reason=why]`.
 fn unfence(args: &mut Args<'_>) -> Parsed<Command> {
     let pool = pool(args)?;
     let key = args.need()?.into();
@@ -331,7 +335,7 @@ fn unfence(args: &mut Args<'_>) -> Parsed<Command> {
     Ok(Command::UnfenceJobKey { pool, key, actor: actor(args), reason })
 }
 
-/// `resume-probe ci db [actor=alice] [reason=why]`.
+/// Parses `resume-probe ci db [actor=alice] [reason=why]`.
 fn resume_probe(args: &mut Args<'_>) -> Parsed<Command> {
     let pool = pool(args)?;
     let probe = args.need()?.into();
@@ -339,7 +343,8 @@ fn resume_probe(args: &mut Args<'_>) -> Parsed<Command> {
     Ok(Command::ResumeProbe { pool, probe, actor: actor(args), reason })
 }
 
-/// `drain w1 [within=10s] [then=ready] [actor=alice] [reason=why] [etag=1] [lease=3]`; `maintain`, `retire`, `hold`: `[now]`.
+/// Parses an operator action, such as `drain w1 [within=10s] [then=ready] [actor=alice] [reason=why] [etag=1]
+/// [lease=3]`. `maintain`, `retire` and `hold` also accept `now`.
 fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
     let worker = worker_id(args.need()?);
     let operation = match name {

@@ -1,4 +1,4 @@
-//! The runner of a script: applies its commands on a bench and writes down what came of them.
+//! The script runner, which applies a script's commands on a bench and formats their results.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,12 +13,12 @@ use remuda_registry::{AccountId, Applied, Command, PoolId, Request, WorkerId, du
 use crate::bench::Bench;
 use crate::parse::{self, Args};
 
-/// What a script remembers beside the bench.
+/// The state of a running script.
 pub(crate) struct Script {
     pub(crate) bench: Bench,
-    /// Settings of pools by generation, as the script made them.
+    /// The settings that the script has given each pool, by generation.
     pub(crate) specs: BTreeMap<(PoolId, u64), Arc<PoolSpec>>,
-    /// Requests of an entry in the making.
+    /// The requests collected between `begin` and `commit` for a single entry.
     batch: Option<Vec<Request>>,
 }
 
@@ -29,7 +29,7 @@ impl Script {
         Self { bench: Bench::new(), specs: BTreeMap::new(), batch: None }
     }
 
-    /// Applies or gathers a request.
+    /// Applies a request, or adds it to the open batch if there is one.
     fn request(&mut self, request: Request) -> Output {
         match &mut self.batch {
             Some(batch) => {
@@ -40,7 +40,7 @@ impl Script {
         }
     }
 
-    /// Applies an entry and prints what came of it.
+    /// Applies an entry and formats its results.
     fn entry(&mut self, requests: Vec<Request>) -> Output {
         let before = self.bench.workers();
         let saved: Vec<_> = requests.iter().filter_map(|request| spec_of(&request.command)).collect();
@@ -84,7 +84,7 @@ impl Script {
         Ok(out)
     }
 
-    /// Applies what is due until nothing is; each round is one entry.
+    /// Applies due commands until none remain, with one entry per round.
     fn settle(&mut self) -> Output {
         let mut out = String::new();
         for _ in 0..100 {
@@ -110,7 +110,7 @@ impl Script {
         Ok(if out.is_empty() { "none\n".into() } else { out })
     }
 
-    /// Everything that counts against job keys.
+    /// Formats the strikes of all job keys.
     fn keys(&self) -> String {
         let mut out = String::new();
         for ((pool, key), row) in self.bench.state.job_keys() {
@@ -122,7 +122,7 @@ impl Script {
         if out.is_empty() { "none\n".into() } else { out }
     }
 
-    /// All accounts.
+    /// Formats all accounts.
     fn accounts(&self) -> String {
         let mut out = String::new();
         for (id, account) in self.bench.state.accounts_after(&AccountId::from("")) {
@@ -134,7 +134,7 @@ impl Script {
         if out.is_empty() { "none\n".into() } else { out }
     }
 
-    /// The probes that are suspended and the steps that are suspect.
+    /// Formats the suspended probes and the suspect steps.
     fn suspects(&self) -> String {
         let mut out = String::new();
         for pool in self.bench.state.pools() {
@@ -147,7 +147,7 @@ impl Script {
         if out.is_empty() { "none\n".into() } else { out }
     }
 
-    /// Applies a membership, and prints who votes on digests then.
+    /// Applies a membership entry and formats the resulting digest voters.
     fn membership(&mut self, args: &mut Args<'_>) -> Output {
         let mut members = Vec::new();
         while let Some(member) = args.word() {
@@ -238,7 +238,7 @@ fn spec_of(command: &Command) -> Option<(PoolId, Arc<PoolSpec>)> {
     None
 }
 
-/// A worker's row in one line.
+/// Formats a worker on one line.
 fn show(worker: &Worker) -> String {
     let mut line = format!("{} {}", worker.id, worker.state);
     if let Some(cleaning) = worker.cleaning() {

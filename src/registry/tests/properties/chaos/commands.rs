@@ -1,4 +1,4 @@
-//! Random commands: most of them sensible, some stale or wrong.
+//! Generates each kind of random command. Most are valid, and some are stale or invalid.
 
 use super::*;
 
@@ -24,7 +24,7 @@ impl Chaos {
     }
 
     pub(super) fn presence(&mut self, number: u64, index: u64) -> WorkerPresence {
-        // Neighbours overlap by one worker, so that some belong to another agent.
+        // Adjacent agents overlap by one worker, so that some reported workers belong to another agent.
         let worker = WorkerId::new(pool(index % POOLS), format!("w{}", number * (WORKERS - 1) + index));
         let lease = self.bench.worker(&worker).and_then(|row| row.lease().map(|lease| lease.epoch));
         let labels: Labels = match self.rng.below(4) {
@@ -63,7 +63,8 @@ impl Chaos {
         }))
     }
 
-    /// An acquire of several workers, without chance: the other commands are hardly different with it.
+    /// Builds a multi-worker acquire. It uses no random numbers, so that it barely affects the sequence of other
+    /// commands.
     pub(super) fn acquire_all(&mut self) -> Request {
         let turn = self.bench.revision / 16;
         let gpu = Requirement { key: "gpu".into(), condition: Condition::Exists };
@@ -92,7 +93,7 @@ impl Chaos {
         Request { mark: Some(mark), command }
     }
 
-    /// Labels of a job: one of a few keys, or none.
+    /// Returns random job labels with one of a few job keys, or with none.
     fn job_labels(&mut self) -> Labels {
         match self.rng.below(5) {
             0 => Labels::new(),
@@ -101,7 +102,7 @@ impl Chaos {
         }
     }
 
-    /// An operator unblocks a key; now and then one that is not blocked.
+    /// Builds a command that unblocks a job key, occasionally one that is not blocked.
     pub(super) fn unfence(&mut self) -> Option<Command> {
         let any = self.rng.chance(50);
         let state = &self.bench.state;
@@ -110,7 +111,7 @@ impl Chaos {
         Some(Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() })
     }
 
-    /// An operator has a probe judged again; now and then one that is judged.
+    /// Builds a command that resumes a probe, occasionally one that is not suspended.
     pub(super) fn resume_probe(&mut self) -> Option<Command> {
         let any = self.rng.chance(50);
         let suspended = self.bench.state.pools().flat_map(|pool| {
@@ -182,7 +183,7 @@ impl Chaos {
             4 => receipt.steps.clear(),
             5 => receipt.declared = Some(Declaration::DoNotReuse),
             6 => receipt.declared = Some(Declaration::Broken),
-            // At the edge: enough for a worker that was well, too little for one that missed it.
+            // Just above the threshold, which passes unless the recovery margin applies.
             7 | 8 => receipt.measures.disk_free_bytes = Some((256 << 20) + 1),
             9 => receipt.measures.read_only = Some(1),
             _ => {}
@@ -226,7 +227,7 @@ impl Chaos {
         let (actor, reason) = ("operator".into(), "because".into());
         let named = worker.lease().map(|lease| lease.epoch).filter(|_| self.rng.chance(900));
         let operation = match named {
-            // Now and then one that is over.
+            // Occasionally name a lease that has ended.
             Some(epoch) if self.rng.chance(100) => {
                 Operation::OfLease { epoch: Token(epoch.0 - 1), operation: Box::new(operation) }
             }
@@ -250,7 +251,7 @@ impl Chaos {
         let mut spec = spec(number);
         spec.placement.policy = [Policy::LeastRecentlyUsed, Policy::MostRecentlyUsed, Policy::LeastUsed]
             [usize::try_from(self.rng.below(3)).expect("below three")];
-        // Without chance, so that the other commands are the same with it.
+        // Use no random numbers here, so that the sequence of other commands is unaffected.
         if self.seq.is_multiple_of(3) {
             spec.placement.policy = Policy::Warm;
             spec.placement.cache_bytes = self.seq.is_multiple_of(2).then_some(1 << 30);
@@ -320,15 +321,16 @@ impl Chaos {
         };
         let waited = |worker: &Worker| worker.state.kind() == StateKind::Retired && !knows(worker);
         let waits: Vec<_> = self.bench.workers().into_values().filter(waited).collect();
-        // Mostly one whose agent is waited for; else any retired one, and now and then any at all.
+        // Prefer a worker whose retirement is unacknowledged. Otherwise pick any retired worker, or occasionally any
+        // worker.
         let waiting = self.rng.pick(&waits).filter(|_| !self.seq.is_multiple_of(4)).cloned();
         let worker = waiting.or_else(|| self.worker(&[StateKind::Retired]))?;
         let number: u64 = worker.agent.as_str()[1..].parse().expect("agents are numbered");
         Some(Command::AcknowledgeRetired { worker: worker.id, session: *self.sessions.get(&number)? })
     }
 
-    /// Accounts of operators and of agents, in turn and without chance: the other commands are the same with them. No account
-    /// of an agent at work is removed, for it would have to join anew.
+    /// Builds a command for a join account or an agent account, alternating without random numbers so that other
+    /// commands are unaffected. The accounts of active agents are never removed, since they would have to join again.
     pub(super) fn account(&mut self) -> Command {
         self.accounts += 1;
         let number = self.accounts / 2 % (AGENTS + 2);

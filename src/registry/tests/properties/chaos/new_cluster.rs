@@ -1,11 +1,11 @@
-//! A new cluster goes on from the state, while its agents have seen more than the state says.
+//! Simulates restoring a cluster from a state that is older than what its agents have seen.
 
 use remuda_registry::worker::WorkerState;
 
 use super::*;
 
 impl Chaos {
-    /// The cluster is lost, and restored from the state as it is. The first token of the new one.
+    /// Restores a new cluster from the current state, and returns its first token.
     pub(crate) fn restore(&mut self) -> Token {
         let before = self.newest_token();
         let since = Millis(self.rng.below(7_200_000));
@@ -23,7 +23,8 @@ impl Chaos {
         first
     }
 
-    /// Agents come back. Some have cleaned a worker since, or leased it again, and name another epoch than the state has.
+    /// Reconnects the agents. Some report a different epoch than the state has, as if they had since cleaned a worker
+    /// or leased it again.
     pub(crate) fn agents_return(&mut self, first: Token) {
         for _ in 0..3 * AGENTS {
             let Command::OpenSession(mut open) = self.open() else { unreachable!("it opens a session") };
@@ -47,7 +48,7 @@ impl Chaos {
         }
     }
 
-    /// The newest token that the state has handed out.
+    /// Returns the highest token of any worker.
     fn newest_token(&self) -> Token {
         self.bench.workers().values().map(|worker| worker.token).max().unwrap_or(Token(0))
     }

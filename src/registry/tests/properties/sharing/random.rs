@@ -1,7 +1,7 @@
-//! A small, overfull pool with random jobs, settings, orders and lost hosts.
+//! Tests a small, overloaded pool with random jobs, settings, operator actions and host failures.
 //!
-//! After each entry `State::check` compares the index with the order as it follows from the rows. Here is what only a history shows,
-//! judged from events, and that in the end every job has had its workers.
+//! After each entry, `State::check` compares the index with the order computed from the rows. This test checks the
+//! properties that only the event history shows, and that every job eventually gets its workers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::bench::rng::Rng;
 const KINDS: [(&str, u64); 3] = [("std", 4), ("gpu", 2), ("arm", 2)];
 const SECONDS: u64 = 900;
 
-/// How often something rare was seen.
+/// The number of times that each rare situation has occurred.
 type Seen = Rc<RefCell<BTreeMap<&'static str, u64>>>;
 
 fn settings(rng: &mut Rng) -> remuda_registry::pool::PoolSpec {
@@ -51,7 +51,7 @@ fn job(rng: &mut Rng, at: u64) -> Job {
     }
 }
 
-/// No grant exceeds a limit, and only jobs that make way are asked to.
+/// Asserts that no grant exceeds a limit and that only preemptible jobs are preempted.
 fn judge(state: &State, events: &[Event], seen: &Seen) {
     let sharing = &state.pool(&pool()).expect("it is there").spec.placement.sharing;
     let note = |what| *seen.borrow_mut().entry(what).or_default() += 1;
@@ -126,7 +126,7 @@ fn run(seed: u64, seen: &Seen) {
     }
 }
 
-/// `REMUDA_SHARING_SEEDS=n` runs more.
+/// Runs eight seeds by default. Set `REMUDA_SHARING_SEEDS=n` to run more.
 #[test]
 fn a_busy_pool_keeps_its_rules_under_faults_and_nobody_starves() {
     let seeds = std::env::var("REMUDA_SHARING_SEEDS").map_or(8, |seeds| seeds.parse().expect("it is a number"));

@@ -1,4 +1,4 @@
-//! Accounts in a script.
+//! Parses the account commands of a script.
 
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::command::NewAccount;
@@ -6,7 +6,7 @@ use remuda_registry::{AccountId, Command};
 
 use super::{Args, Parsed, actor, secret};
 
-/// `account NAME ROLE [pools="ci,gpu-*"] [secret=k] [lifetime=10s] [uses=1] [join=NAME] [team=NAME]`.
+/// Parses `account NAME ROLE [pools="ci,gpu-*"] [secret=k] [lifetime=10s] [uses=1] [join=NAME] [team=NAME]`.
 pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
     let name = args.need()?;
     let role = match args.need()? {

@@ -1,4 +1,4 @@
-//! The arguments of a line, and the small values in them.
+//! Reads the arguments of a script line and parses simple values such as durations.
 
 use std::error::Error;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use remuda_registry::{Millis, Token};
 
 use super::Parsed;
 
-/// The arguments of a line, taken one by one.
+/// The arguments of a script line, which are consumed one by one.
 pub(crate) struct Args<'a>(ArgumentConsumer<'a>);
 
 impl<'a> Args<'a> {
@@ -16,7 +16,7 @@ impl<'a> Args<'a> {
         Self(line.consume_args())
     }
 
-    /// The next word.
+    /// Takes the next positional argument, if any.
     pub(crate) fn word(&mut self) -> Option<&'a str> {
         self.0.next_pos()
     }
@@ -25,7 +25,7 @@ impl<'a> Args<'a> {
         self.word().ok_or_else(|| "a word is missing".into())
     }
 
-    /// The value of a key.
+    /// Takes the value of the argument `key=value`, if present.
     pub(super) fn key(&mut self, key: &str) -> Option<&'a str> {
         self.0.take_key(key)
     }
@@ -54,12 +54,12 @@ impl<'a> Args<'a> {
         Ok(self.need()?.parse()?)
     }
 
-    /// Nothing is left.
+    /// Returns an error if any argument has not been consumed.
     pub(crate) fn end(&self) -> Parsed<()> {
         self.0.reject_next()
     }
 
-    /// Whether a bare word like `now` follows.
+    /// Returns `true` if the next positional argument is `flag`, such as `now`. Any other argument is an error.
     pub(super) fn flag(&mut self, flag: &str) -> Parsed<bool> {
         match self.word() {
             None => Ok(false),

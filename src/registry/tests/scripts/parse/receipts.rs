@@ -1,4 +1,4 @@
-//! Reports: what a run observed, and what went wrong in it.
+//! Parses the `report` command of a script into a receipt with the requested faults.
 
 use remuda_registry::plan::{CheckOutcome, CleaningPlan, Receipt, StepOutcome};
 use remuda_registry::{Command, SessionId, Token};
@@ -7,9 +7,13 @@ use super::{Args, Parsed, worker};
 use crate::bench::{receipt, session_of};
 use crate::script::Script;
 
-/// `report w1 [run=3] [session=1]` and what went wrong: `failed=stop`, `timed_out=stop`, `unobserved=files`,
-/// `left=sockets`, `omit=files`, `low=disk|inodes|memory`, `probe_failed=db`, `unmeasured=disk`, `shared=yes`; `probe_unknown`,
-/// `probe_timed_out` as `probe_failed`; what its job declared: `declared=broken`; and any measure by its name: `runnable=9000`, `disk_permille=21`, `oom_host=1`.
+/// Parses `report w1 [run=3] [session=1]`, followed by any of these:
+///
+/// * Step faults: `failed=stop`, `timed_out=stop`, `unobserved=files`, `left=sockets`, `omit=files`.
+/// * Probe faults: `probe_failed=db`, `probe_unknown=db`, `probe_timed_out=db`.
+/// * Measurements: `low=disk|inodes|memory`, `unmeasured=disk`, or a value by name, such as `runnable=9000`,
+///   `disk_permille=21` or `oom_host=1`.
+/// * Shared residue and declarations: `shared=yes`, `declared=broken`.
 pub(super) fn report(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (worker, row) = worker(script, args)?;
     let cleaning = row.as_ref().and_then(|row| row.cleaning());

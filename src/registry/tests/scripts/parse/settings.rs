@@ -1,4 +1,4 @@
-//! Settings of pools: `pool ci ttl=10s attempts=2`, and changes of them.
+//! Parses pool settings in scripts, such as `pool ci ttl=10s attempts=2`, and updates to them.
 
 use remuda_registry::plan::{PlanStep, PostCondition, StepKind};
 use remuda_registry::pool::{Policy, PoolSpec};
