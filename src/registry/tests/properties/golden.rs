@@ -131,11 +131,11 @@ fn every_release_s_log_replays_to_its_digests() {
     if std::env::var_os(WRITE).is_some() {
         let version = env!("CARGO_PKG_VERSION");
         assert!(!is_released(version), "{version} is released, and its log stays: raise the version first");
-        fs::create_dir_all(folder()).expect("the folder can be made");
+        fs::create_dir_all(folder()).expect("the directory can be created");
         fs::write(&own, written()).expect("the file can be written");
     }
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
-    let files = fs::read_dir(folder()).expect("the folder of logs can be read");
+    let files = fs::read_dir(folder()).expect("the directory of logs can be read");
     let files = files.map(|file| file.expect("its entries too").path());
     // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();

@@ -27,7 +27,7 @@ fn scripts() -> Vec<PathBuf> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     let root = Path::new(&package).join("testscripts");
     let entries = |folder: &Path| {
-        let entries = fs::read_dir(folder).expect("the folder of scripts can be read");
+        let entries = fs::read_dir(folder).expect("the directory of scripts can be read");
         entries.map(|entry| entry.expect("its entries too").path()).collect::<Vec<_>>()
     };
     let mut scripts: Vec<_> = entries(&root).iter().flat_map(|area| entries(area)).collect();

@@ -22,7 +22,7 @@ impl<'a> Args<'a> {
     }
 
     pub(super) fn need(&mut self) -> Parsed<&'a str> {
-        self.word().ok_or_else(|| "a word is missing".into())
+        self.word().ok_or_else(|| "a positional argument is missing".into())
     }
 
     /// Takes the value of the argument `key=value`, if present.
