@@ -54,7 +54,7 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
 }
 
 /// Formats an entry's payload as one field of a line.
-fn word(content: &Content) -> String {
+fn format_content(content: &Content) -> String {
     match content {
         Content::Frame(bytes) => hex(bytes),
         Content::Membership(voters) => {
