@@ -137,13 +137,13 @@ impl Chaos {
         }
         self.entry(requests);
         if self.bench.state.feature_level() >= limits::SHARING_LEVEL && self.bench.revision % 64 == 7 {
-            self.wait_for_who_makes_way();
+            self.force_preemption();
         }
     }
 
     /// Forces a preemption: a preemptible job takes a free worker and another job waits for it. With random commands
     /// alone, leases end before any is preempted.
-    fn wait_for_who_makes_way(&mut self) {
+    fn force_preemption(&mut self) {
         let is_shared = self.bench.state.pool(&pool(0)).is_some_and(|pool| pool.spec.placement.sharing.is_set());
         let is_free = |worker: &&Worker| worker.id.pool == pool(0) && worker.state.kind() == StateKind::Available;
         let name = self.bench.state.workers().find(is_free).map(|worker| worker.id.name.clone());
@@ -297,7 +297,7 @@ impl Chaos {
         };
         self.entry(pools.iter().map(create).collect());
         let crowd = std::iter::repeat_n(&pools[0], limits::POOL_ENDINGS_PER_ENTRY_MAX);
-        let waits: Vec<_> = crowd.chain(&pools).map(|pool| self.waits_in(pool, Selector::default())).collect();
+        let waits: Vec<_> = crowd.chain(&pools).map(|pool| self.waiting_acquire(pool, Selector::default())).collect();
         for waits in waits.chunks(limits::FRAME_COMMANDS_MAX) {
             self.entry(waits.to_vec());
         }
@@ -310,7 +310,7 @@ impl Chaos {
     }
 
     /// Builds an acquire that waits for a long time in `pool`.
-    fn waits_in(&mut self, pool: &PoolId, selector: Selector) -> Request {
+    fn waiting_acquire(&mut self, pool: &PoolId, selector: Selector) -> Request {
         let mut command = self.acquire();
         if let Command::AcquireWorker(acquire) = &mut command {
             (acquire.pool, acquire.wait, acquire.name) = (pool.clone(), Millis::mins(50), None);
@@ -331,7 +331,7 @@ impl Chaos {
         let crowd = std::iter::repeat_n(&pools[0], limits::GRANTS_PER_ENTRY_MAX).chain(&pools[1..]);
         let workers = (0..).zip(crowd).map(|(number, pool)| WorkerId::new(pool.clone(), format!("crowd-{number}")));
         let workers: Vec<_> = workers.collect();
-        self.entry(vec![crowd_opens(1, &workers, &Labels::new())]);
+        self.entry(vec![open_crowd_session(1, &workers, &Labels::new())]);
         let reports = workers.iter().map(|worker| {
             let row = self.bench.worker(worker).expect("it was registered");
             let receipt = receipt::clean(&CleaningPlan::default(), 1).into();
@@ -340,12 +340,12 @@ impl Chaos {
         });
         let reports: Vec<_> = reports.collect();
         let gpu = Selector::new(vec![Requirement { key: "gpu".into(), condition: Condition::Exists }]);
-        let waits = workers.iter().map(|worker| self.waits_in(&worker.pool, gpu.clone()));
+        let waits = workers.iter().map(|worker| self.waiting_acquire(&worker.pool, gpu.clone()));
         let waits: Vec<_> = waits.collect();
         for requests in [reports, waits].iter().flat_map(|requests| requests.chunks(limits::FRAME_COMMANDS_MAX)) {
             self.entry(requests.to_vec());
         }
-        self.entry(vec![crowd_opens(2, &workers, &[("gpu".into(), "yes".into())].into())]);
+        self.entry(vec![open_crowd_session(2, &workers, &[("gpu".into(), "yes".into())].into())]);
         let pending = due(&self.bench.state).into_iter().filter(|command| matches!(command, Command::GrantOwed { .. }));
         assert_eq!(pending.count(), pools.len() - 1, "each pool but the first has grants pending");
     }
@@ -355,7 +355,7 @@ impl Chaos {
     pub(crate) fn crowd(&mut self, size: u64) -> Vec<usize> {
         let gpu = Requirement { key: "gpu".into(), condition: Condition::Exists };
         let workers: Vec<_> = (0..size).map(|index| WorkerId::new(pool(0), format!("crowd-{index}"))).collect();
-        let open = |incarnation, labels: &Labels| crowd_opens(incarnation, &workers, labels);
+        let open = |incarnation, labels: &Labels| open_crowd_session(incarnation, &workers, labels);
         self.entry(vec![open(1, &Labels::new())]);
         for worker in self.bench.workers().into_values() {
             let receipt = receipt::clean(&spec(0).plan.for_attempt(1, Cause::Joined), 1).into();
@@ -393,7 +393,7 @@ impl Chaos {
 }
 
 /// Builds the request with which a dedicated agent opens a session for many workers.
-fn crowd_opens(incarnation: u64, workers: &[WorkerId], labels: &Labels) -> Request {
+fn open_crowd_session(incarnation: u64, workers: &[WorkerId], labels: &Labels) -> Request {
     let presence = |worker: &WorkerId| WorkerPresence {
         worker: worker.clone(),
         labels: labels.clone(),

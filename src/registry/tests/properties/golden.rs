@@ -16,7 +16,7 @@ use crate::chaos::Chaos;
 use crate::kinds;
 
 /// The environment variable that makes the test rewrite the current release's log.
-const WRITE: &str = "REMUDA_WRITE_GOLDEN";
+const WRITE_ENV_VAR: &str = "REMUDA_WRITE_GOLDEN";
 /// The seed of the recorded run.
 const SEED: u64 = 1;
 /// The minimum number of commands. It covers worker lifecycles from registration to retirement, and keeps the file to a
@@ -25,13 +25,13 @@ const COMMANDS_MIN: usize = 1_000;
 /// The maximum number of commands to generate while waiting for every kind to be accepted.
 const COMMANDS_MAX: usize = 10_000;
 /// The prefix that marks a membership entry in the file.
-const VOTERS: &str = "voters:";
+const VOTERS_PREFIX: &str = "voters:";
 
 fn package() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is").into()
 }
 
-fn folder() -> PathBuf {
+fn golden_dir() -> PathBuf {
     package().join("tests/golden")
 }
 
@@ -58,43 +58,43 @@ fn format_content(content: &Content) -> String {
     match content {
         Content::Frame(bytes) => hex(bytes),
         Content::Membership(voters) => {
-            VOTERS.to_owned() + &voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+            VOTERS_PREFIX.to_owned() + &voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
         }
     }
 }
 
-fn content(word: &str) -> Option<Content> {
-    let Some(voters) = word.strip_prefix(VOTERS) else { return bytes(word).map(Content::Frame) };
+fn content(field: &str) -> Option<Content> {
+    let Some(voters) = field.strip_prefix(VOTERS_PREFIX) else { return bytes(field).map(Content::Frame) };
     voters.split(',').map(|voter| Some(ReplicaId(voter.parse().ok()?))).collect::<Option<_>>().map(Content::Membership)
 }
 
 /// Replays a log and returns it in the file format, with the resulting digests.
-fn replayed(log: &[(u64, u64, Content)]) -> Result<String, String> {
+fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
     let (mut state, mut text) = (State::new(), String::new());
     for (revision, term, content) in log {
         content.apply(&mut state, *revision, *term).map_err(|error| format!("revision {revision}: {error}"))?;
-        writeln!(text, "{revision} {term} {} {}", state.digest(), word(content)).expect("a string takes all text");
+        writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content)).expect("a string takes all text");
     }
     state.check()?;
     Ok(text)
 }
 
 /// Parses the entries of a golden log, or returns `None` if it is malformed.
-fn parsed(text: &str) -> Option<Vec<(u64, u64, Content)>> {
+fn parse_log(text: &str) -> Option<Vec<(u64, u64, Content)>> {
     let entry = |line: &str| {
-        let mut words = line.split(' ');
-        let (revision, term) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        Some((revision, term, content(words.nth(1)?)?))
+        let mut fields = line.split(' ');
+        let (revision, term) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        Some((revision, term, content(fields.nth(1)?)?))
     };
     text.lines().map(entry).collect()
 }
 
 /// Generates a log in which every kind of command was accepted.
-fn written() -> String {
+fn generate_log() -> String {
     let mut chaos = Chaos::new(SEED);
     // These commands need thousands of waiters, which would make up most of the file.
     let crowded = ["EmptyPool", "GrantOwed"];
-    let wanted = || kinds::floors().filter(|(kind, least)| *least > 0 && !crowded.contains(kind));
+    let wanted = || kinds::floors().filter(|(kind, min)| *min > 0 && !crowded.contains(kind));
     let lacks = |chaos: &Chaos| wanted().any(|(kind, _)| !chaos.accepted.contains_key(kind));
     for number in 0.. {
         if number >= COMMANDS_MIN && !lacks(&chaos) {
@@ -106,13 +106,13 @@ fn written() -> String {
         }
         chaos.step();
     }
-    replayed(&chaos.bench.log).expect("what was applied a moment ago can be replayed")
+    replay(&chaos.bench.log).expect("what was applied a moment ago can be replayed")
 }
 
 #[test]
-fn a_log_with_a_step_to_each_feature_level_replays_to_its_digests() {
-    let text = written();
-    let log = parsed(&text).expect("it was written a moment ago");
+fn log_spanning_all_feature_levels_replays_to_its_digests() {
+    let text = generate_log();
+    let log = parse_log(&text).expect("it was written a moment ago");
     let mut state = State::new();
     let levels = log.iter().map(|(revision, term, content)| {
         content.apply(&mut state, *revision, *term).expect("it can be replayed");
@@ -122,20 +122,20 @@ fn a_log_with_a_step_to_each_feature_level_replays_to_its_digests() {
     levels.dedup();
     assert_eq!(levels, (limits::FEATURE_LEVEL_FIRST..=limits::FEATURE_LEVEL).collect::<Vec<_>>());
     assert!(log.iter().any(|(.., content)| matches!(content, Content::Membership(_))), "no membership is in it");
-    assert!(replayed(&log).as_ref() == Ok(&text), "it replays to other digests");
+    assert!(replay(&log).as_ref() == Ok(&text), "it replays to other digests");
 }
 
 #[test]
 fn every_release_s_log_replays_to_its_digests() {
-    let own = folder().join(format!("{}.log", env!("CARGO_PKG_VERSION")));
-    if std::env::var_os(WRITE).is_some() {
+    let own = golden_dir().join(format!("{}.log", env!("CARGO_PKG_VERSION")));
+    if std::env::var_os(WRITE_ENV_VAR).is_some() {
         let version = env!("CARGO_PKG_VERSION");
         assert!(!is_released(version), "{version} is released, and its log stays: raise the version first");
-        fs::create_dir_all(folder()).expect("the directory can be created");
-        fs::write(&own, written()).expect("the file can be written");
+        fs::create_dir_all(golden_dir()).expect("the directory can be created");
+        fs::write(&own, generate_log()).expect("the file can be written");
     }
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
-    let files = fs::read_dir(folder()).expect("the directory of logs can be read");
+    let files = fs::read_dir(golden_dir()).expect("the directory of logs can be read");
     let files = files.map(|file| file.expect("its entries too").path());
     // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();
@@ -143,9 +143,9 @@ fn every_release_s_log_replays_to_its_digests() {
     for file in files {
         let name = file.display();
         let text = fs::read_to_string(&file).expect("a log can be read");
-        let entries = parsed(&text).unwrap_or_else(|| panic!("{name} is malformed"));
+        let entries = parse_log(&text).unwrap_or_else(|| panic!("{name} is malformed"));
         assert!(entries.len() >= COMMANDS_MIN / 2, "{name} has only {} entries", entries.len());
-        let now = replayed(&entries).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let now = replay(&entries).unwrap_or_else(|error| panic!("{name}: {error}"));
         let differs = text.lines().zip(now.lines()).find(|(then, now)| then != now);
         if let Some((then, now)) = differs {
             let digest = |line: &str| line.split(' ').take(3).collect::<Vec<_>>().join(" ");

@@ -65,8 +65,8 @@ fn assert_restored(chaos: &Chaos, with_replay: bool) {
 /// Returns the kinds that have been accepted too rarely, each with a description of its count.
 fn rare(chaos: &Chaos) -> Vec<(&'static str, String)> {
     let accepted = |kind: &str| chaos.accepted.get(kind).copied().unwrap_or(0);
-    let rare = kinds::floors().filter(|(kind, least)| accepted(kind) < *least);
-    rare.map(|(kind, least)| (kind, format!("{kind} {} of {least}", accepted(kind)))).collect()
+    let rare = kinds::floors().filter(|(kind, min)| accepted(kind) < *min);
+    rare.map(|(kind, min)| (kind, format!("{kind} {} of {min}", accepted(kind)))).collect()
 }
 
 /// Runs the random commands of one seed.
@@ -97,7 +97,7 @@ fn run(seed: u64) {
     chaos.crowd_in_many_pools();
     settle(&mut chaos);
     println!("seed {seed}: accepted {:?}, refused {:?}", chaos.accepted, chaos.refused);
-    let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, words)| words).collect();
+    let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, description)| description).collect();
     assert!(rare.is_empty(), "seed {seed}: accepted too rarely: {}", rare.join(", "));
 }
 
@@ -121,7 +121,7 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn a_restart_at_any_point_goes_on_the_same_way() {
+fn restarted_replica_reaches_the_same_digest() {
     let mut chaos = Chaos::new(11);
     let mut restarted = None;
     for number in 0..2_000 {
@@ -138,7 +138,7 @@ fn a_restart_at_any_point_goes_on_the_same_way() {
 }
 
 #[test]
-fn a_new_cluster_goes_on_from_the_state_of_any_moment() {
+fn new_cluster_can_be_restored_from_any_state() {
     for seed in 21..=23 {
         let mut chaos = Chaos::new(seed);
         for round in 0..8 {
@@ -150,13 +150,13 @@ fn a_new_cluster_goes_on_from_the_state_of_any_moment() {
             if round == 4 {
                 settle(&mut chaos);
             }
-            chaos.agents_return(first);
+            chaos.reconnect_agents(first);
         }
     }
 }
 
 #[test]
-fn a_mixed_pair_agrees_below_level_2() {
+fn old_and_new_releases_agree_below_level_2() {
     let mut chaos = Chaos::new(5);
     for number in 0..2_000 {
         chaos.step();
@@ -174,7 +174,7 @@ fn a_mixed_pair_agrees_below_level_2() {
 }
 
 #[test]
-fn a_crowd_is_served_in_bounded_entries() {
+fn many_grants_are_split_across_entries() {
     let mut chaos = Chaos::new(3);
     let granted = chaos.crowd(600);
     assert_eq!(granted.first().copied(), Some(256), "one entry grants at most 256");

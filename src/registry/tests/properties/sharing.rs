@@ -60,7 +60,7 @@ fn lose_host(farm: &mut Farm, kind: &str) {
 }
 
 #[test]
-fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_is_foretold() {
+fn simulated_day_has_short_waits_and_accurate_estimates() {
     let mut farm = Farm::new(spec(Sharing { share_by: Some("team".into()), ..nightlies_make_way() }), &day::WORKERS);
     day::jobs(1).into_iter().filter(|job| job.at < 12 * HOUR).for_each(|job| _ = farm.add(job));
     farm.run_until(8 * HOUR);
@@ -78,17 +78,17 @@ fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_i
 }
 
 #[test]
-fn a_team_with_fewer_goes_first_until_both_have_as_many_and_is_told_so() {
+fn team_with_fewer_workers_goes_first_until_equal() {
     let mut farm = farm(by_team(), &[("std", 10)]);
     (0..30).for_each(|number| _ = farm.add(Job::of("web", 0, if number < 10 { 100 + 10 * number } else { HOUR })));
     let mobile = add(&mut farm, 8, &Job::of("mobile", 20, HOUR));
     farm.run_until(30);
     let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().expect("both wait");
-    let estimated_wait = |standing: &remuda_registry::queue::Standing| {
+    let summarize = |standing: &remuda_registry::queue::Standing| {
         let team = standing.team.as_ref().expect("the pool has teams");
         (standing.ahead, team.own.has, team.others.iter().map(|rival| (rival.has, rival.jobs)).collect::<Vec<_>>())
     };
-    assert_eq!([estimated_wait(&web), estimated_wait(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
+    assert_eq!([summarize(&web), summarize(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
     farm.run_until(300);
     assert_eq!(started(&farm, &mobile), 5);
     assert!(mobile[..4].iter().all(|job| farm.jobs[*job].starts[0] < farm.jobs[10].starts[0]));
@@ -149,7 +149,7 @@ fn a_team_that_always_has_urgent_jobs_starves_no_other() {
 }
 
 #[test]
-fn who_has_stood_for_longer_than_a_lease_can_last_goes_first() {
+fn waiter_overdue_past_lease_max_goes_first() {
     let mut spec = spec(by_team());
     spec.lease.max = Millis::secs(100);
     let mut farm = farm(by_team(), &[("std", 2)]);
@@ -174,7 +174,7 @@ fn a_job_that_wants_more_than_its_share_gets_it() {
 }
 
 #[test]
-fn how_long_teams_take_is_known_from_before_share_by_unless_it_names_another_label() {
+fn usage_history_survives_share_by_unless_the_label_changes() {
     let mut farm = farm(Sharing::default(), &[("std", 3)]);
     add(&mut farm, 3, &Job::of("web", 0, 60));
     add(&mut farm, 3, &Job::of("web", 0, HOUR));
@@ -187,7 +187,7 @@ fn how_long_teams_take_is_known_from_before_share_by_unless_it_names_another_lab
 }
 
 #[test]
-fn share_by_counts_the_leases_and_waiters_that_are_there() {
+fn enabling_share_by_counts_existing_leases_and_waiters() {
     let mut farm = farm(Sharing::default(), &[("std", 3)]);
     (0..9).for_each(|number| _ = farm.add(Job::of("web", 0, 100 + 100 * number)));
     let solo = farm.add(Job::of("solo", 20, 10));
@@ -199,7 +199,7 @@ fn share_by_counts_the_leases_and_waiters_that_are_there() {
 
 /// Reproduces the problem reported in timgit/pg-boss#756 and agenda/agenda#304.
 #[test]
-fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
+fn jobs_held_by_a_limit_do_not_block_others() {
     let mut farm = farm(limited(2), &[("std", 3)]);
     let held = add(&mut farm, 6, &Job::of("web", 0, HOUR).with("group", "a"));
     let others = add(&mut farm, 2, &Job::of("web", 20, 10).with("group", "b"));
@@ -216,7 +216,7 @@ fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
 /// Reproduces the problems reported in PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546 and
 /// kestra-io/kestra#16579.
 #[test]
-fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
+fn any_lease_end_frees_limit_capacity_for_one_job() {
     let mut farm = farm(limited(1), &[("a", 1), ("b", 3)]);
     let first = farm.add(Job::of("web", 0, HOUR).on(&["a"]));
     let next = add(&mut farm, 4, &Job::of("web", 12, HOUR).on(&["b"]));
@@ -242,7 +242,7 @@ fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
 }
 
 #[test]
-fn a_lowered_limit_stops_nobody_and_room_is_kept_for_who_wants_several() {
+fn lowered_limit_stops_no_job_and_reserves_for_multi_acquire() {
     let mut farm = farm(limited(4), &[("std", 8)]);
     (0..4).for_each(|number| _ = farm.add(Job::of("web", 0, 50 + 20 * number)));
     let wide = farm.add(Job { count: 3, ..Job::of("web", 15, 50) });
@@ -257,7 +257,7 @@ fn a_lowered_limit_stops_nobody_and_room_is_kept_for_who_wants_several() {
 }
 
 #[test]
-fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
+fn only_the_newest_preemptible_job_is_preempted() {
     let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
     (0..2).for_each(|number| _ = farm.add(Job::of("nightly", 11 + number, HOUR)));
     farm.add(Job::of("web", 15, HOUR));
@@ -274,7 +274,7 @@ fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
 
 /// Reproduces the problem reported in kubernetes-sigs/kueue#13662.
 #[test]
-fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
+fn preempted_jobs_do_not_reclaim_workers_from_multi_acquire() {
     let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
     (0..3).for_each(|number| _ = farm.add(Job::of("nightly", 11 + 3 * number, HOUR)));
     let wide = farm.add(Job { count: 2, ..Job::of("web", 50, HOUR) });
@@ -284,7 +284,7 @@ fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
 
 /// Reproduces the problem reported in kubernetes-sigs/kueue#13797.
 #[test]
-fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
+fn next_job_is_preempted_if_the_first_ones_host_is_lost() {
     let mut farm = farm(nightlies_make_way(), &[("a", 1), ("b", 1)]);
     farm.add(Job::of("nightly", 11, HOUR).on(&["a"]));
     farm.add(Job::of("nightly", 12, HOUR).on(&["b"]));
@@ -297,7 +297,7 @@ fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
 
 /// Reproduces the problem reported in kubernetes-sigs/kueue#1866.
 #[test]
-fn an_earlier_job_for_which_nobody_can_make_way_keeps_no_later_one_from_asking() {
+fn waiter_that_cannot_preempt_does_not_block_later_preemption() {
     let mut farm = farm(nightlies_make_way(), &[("std", 1), ("gpu", 1)]);
     farm.add(Job::of("data", 0, HOUR).on(&["gpu"]));
     farm.add(Job::of("nightly", 0, HOUR).on(&["std"]));
@@ -321,7 +321,7 @@ fn no_more_jobs_are_stopped_than_a_limit_has_room_for() {
 }
 
 #[test]
-fn a_job_with_several_workers_makes_way_as_a_whole_and_for_as_many() {
+fn multi_worker_job_is_preempted_as_a_whole() {
     let mut farm = farm(nightlies_make_way(), &[("std", 6)]);
     (0..2).for_each(|number| _ = farm.add(Job { count: 3, ..Job::of("nightly", 11 + number, HOUR) }));
     let web = add(&mut farm, 3, &Job::of("web", 20, HOUR));
@@ -330,7 +330,7 @@ fn a_job_with_several_workers_makes_way_as_a_whole_and_for_as_many() {
 }
 
 #[test]
-fn an_uncordon_takes_back_only_what_an_operator_ordered() {
+fn uncordon_does_not_cancel_a_preemption() {
     let mut farm = farm(nightlies_make_way(), &[("std", 1)]);
     farm.add(Job::of("nightly", 0, HOUR));
     let urgent = farm.add(Job::of("web", 20, HOUR));
@@ -341,7 +341,7 @@ fn an_uncordon_takes_back_only_what_an_operator_ordered() {
 }
 
 #[test]
-fn stats_say_how_many_workers_are_missing_and_which_hosts_could_go() {
+fn stats_report_missing_workers_and_idle_hosts() {
     let mut farm = farm(by_team(), &[("std", 2), ("arm", 1), ("gpu", 2), ("old", 1)]);
     add(&mut farm, 3, &Job::of("web", 0, 10 * MIN).on(&["std", "gpu"]));
     farm.run_until(11 * MIN);
@@ -360,7 +360,7 @@ fn stats_say_how_many_workers_are_missing_and_which_hosts_could_go() {
 }
 
 #[test]
-fn teams_beyond_the_bound_are_added_up() {
+fn usage_of_teams_beyond_the_limit_is_merged() {
     let mut farm = Farm::new(spec(by_team()), &[("std", 100)]);
     let teams = remuda_registry::limits::TEAMS_PER_POOL_MAX as u64 + 50;
     (0..teams).for_each(|number| _ = farm.add(Job::of(&format!("team-{number}"), 0, 1)));

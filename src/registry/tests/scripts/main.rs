@@ -26,8 +26,8 @@ use script::Script;
 fn scripts() -> Vec<PathBuf> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     let root = Path::new(&package).join("testscripts");
-    let entries = |folder: &Path| {
-        let entries = fs::read_dir(folder).expect("the directory of scripts can be read");
+    let entries = |directory: &Path| {
+        let entries = fs::read_dir(directory).expect("the directory of scripts can be read");
         entries.map(|entry| entry.expect("its entries too").path()).collect::<Vec<_>>()
     };
     let mut scripts: Vec<_> = entries(&root).iter().flat_map(|area| entries(area)).collect();
@@ -56,7 +56,7 @@ fn run(path: &Path, update: bool) -> Result<Script, String> {
 }
 
 #[test]
-fn scripts_say_what_they_said() {
+fn scripts_match_their_golden_output() {
     let update = std::env::var_os("UPDATE_GOLDENFILES").is_some();
     let failed: Vec<String> = scripts().iter().filter_map(|path| run(path, update).err()).collect();
     assert!(failed.is_empty(), "{} scripts differ:\n{}", failed.len(), failed.join("\n"));

@@ -127,7 +127,7 @@ fn command(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> 
         "expire-waiter" => Command::ExpireWaiter { waiter: WaiterId(args.number()?) },
         "empty-pool" => Command::EmptyPool { pool: pool(args)? },
         "grant-owed" => Command::GrantOwed { pool: pool(args)? },
-        "trim" => Command::Trim { table: trim_table(args.need()?)? },
+        "trim" => Command::Trim { table: trim_table(args.required()?)? },
         "digest" => Command::ReportDigest {
             mark: Revision(args.number()?),
             replica: ReplicaId(args.number()?),
@@ -159,13 +159,13 @@ fn timed(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> {
 }
 
 fn worker(script: &Script, args: &mut Args<'_>) -> Parsed<(WorkerId, Option<Worker>)> {
-    let id = worker_id(args.need()?);
+    let id = worker_id(args.required()?);
     let row = script.bench.worker(&id);
     Ok((id, row))
 }
 
 fn pool(args: &mut Args<'_>) -> Parsed<PoolId> {
-    Ok(PoolId::from(args.need()?))
+    Ok(PoolId::from(args.required()?))
 }
 
 fn actor(args: &mut Args<'_>) -> Arc<str> {
@@ -183,7 +183,7 @@ fn bootstrap(args: &mut Args<'_>) -> Parsed<Command> {
 
 /// Parses `open a1 w1 w2 [inc=2] [machine=m1] [boot=b1] [key=k] [labels=a:b,c:d] [lost=w1] [epoch=3]`.
 fn open(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
-    let agent = args.need()?;
+    let agent = args.required()?;
     let labels: Labels = pairs(args.key("labels"));
     let lost = args.key("lost");
     let epoch = args.token("epoch")?;
@@ -199,7 +199,7 @@ fn open(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
         version: "test".into(),
         workers: Vec::new(),
     };
-    while let Some(name) = args.word() {
+    while let Some(name) = args.positional() {
         let worker = worker_id(name);
         let lease = script.bench.worker(&worker).and_then(|row| row.lease().map(|lease| lease.epoch));
         let job = if lost == Some(name) { JobPresence::Lost } else { JobPresence::Alive };
@@ -235,7 +235,7 @@ fn selector(text: Option<&str>) -> Selector {
 /// Parses `acquire j1 [count=2] [pool=ci] [select=os:linux] [name=w1] [key=nightly] [secret=s] [ttl=10s] [wait=60s]
 /// [priority=5]`.
 fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
-    let job = args.need()?;
+    let job = args.required()?;
     let acquire = Box::new(AcquireWorker {
         pool: PoolId::from(args.key("pool").unwrap_or("ci")),
         selector: selector(args.key("select")),
@@ -243,7 +243,7 @@ fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
         job: job.into(),
         job_labels: [("job-key", "key"), ("team", "team")]
             .into_iter()
-            .filter_map(|(label, word)| Some((label.into(), args.key(word)?.into())))
+            .filter_map(|(label, positional)| Some((label.into(), args.key(positional)?.into())))
             .collect(),
         holder: "bob".into(),
         secret: secret(args.key("secret").unwrap_or(job)),
@@ -258,7 +258,7 @@ fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
 }
 
 fn cancel(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
-    let request = request_id(args.need()?)?;
+    let request = request_id(args.required()?)?;
     let until = args.millis("until")?;
     let not_after = until.map_or(LogTime(script.bench.now) + Millis::secs(60), |at| LogTime(at.0));
     Ok(Command::CancelAcquire { request, not_after })
@@ -268,7 +268,7 @@ fn cancel(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
 fn renew(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (epoch, ttl, given) = (args.token("epoch")?, args.millis("ttl")?, args.key("secret"));
     let mut renewals = Vec::new();
-    while let Some(name) = args.word() {
+    while let Some(name) = args.positional() {
         let worker = worker_id(name);
         let row = script.bench.worker(&worker);
         let lease = row.as_ref().and_then(|row| row.lease());
@@ -309,7 +309,7 @@ fn begin_return(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
 /// Parses `progress w1 queued|started [run=3] [session=1]`.
 fn progress(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
     let (worker, row) = worker(script, args)?;
-    let stage = match args.need()? {
+    let stage = match args.required()? {
         "queued" => RunStage::Queued,
         "started" => RunStage::Started,
         stage => return Err(format!("unknown stage {stage}").into()),
@@ -330,7 +330,7 @@ pub(crate) fn declared(text: &str) -> Parsed<Declaration> {
 /// Parses `unfence ci nightly [actor=alice] [reason=why]`.
 fn unfence(args: &mut Args<'_>) -> Parsed<Command> {
     let pool = pool(args)?;
-    let key = args.need()?.into();
+    let key = args.required()?.into();
     let reason = args.key("reason").unwrap_or("because").into();
     Ok(Command::UnfenceJobKey { pool, key, actor: actor(args), reason })
 }
@@ -338,7 +338,7 @@ fn unfence(args: &mut Args<'_>) -> Parsed<Command> {
 /// Parses `resume-probe ci db [actor=alice] [reason=why]`.
 fn resume_probe(args: &mut Args<'_>) -> Parsed<Command> {
     let pool = pool(args)?;
-    let probe = args.need()?.into();
+    let probe = args.required()?.into();
     let reason = args.key("reason").unwrap_or("because").into();
     Ok(Command::ResumeProbe { pool, probe, actor: actor(args), reason })
 }
@@ -346,7 +346,7 @@ fn resume_probe(args: &mut Args<'_>) -> Parsed<Command> {
 /// Parses an operator action, such as `drain w1 [within=10s] [then=ready] [actor=alice] [reason=why] [etag=1]
 /// [lease=3]`. `maintain`, `retire` and `hold` also accept `now`.
 fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
-    let worker = worker_id(args.need()?);
+    let worker = worker_id(args.required()?);
     let operation = match name {
         "cordon" => Operation::Cordon,
         "uncordon" => Operation::Uncordon,

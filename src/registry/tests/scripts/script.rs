@@ -101,7 +101,7 @@ impl Script {
 
     fn show(&self, args: &mut Args<'_>) -> Output {
         let mut out = String::new();
-        let only = args.word();
+        let only = args.positional();
         for (id, worker) in self.bench.workers() {
             if only.is_none_or(|only| parse::worker_id(only) == id) {
                 writeln!(out, "= {}", show(&worker))?;
@@ -150,7 +150,7 @@ impl Script {
     /// Applies a membership entry and formats the resulting digest voters.
     fn membership(&mut self, args: &mut Args<'_>) -> Output {
         let mut members = Vec::new();
-        while let Some(member) = args.word() {
+        while let Some(member) = args.positional() {
             members.push(member.parse::<u64>()?);
         }
         self.bench.membership(members);

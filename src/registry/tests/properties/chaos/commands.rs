@@ -316,11 +316,11 @@ impl Chaos {
     }
 
     pub(super) fn acknowledge(&mut self) -> Option<Command> {
-        let knows = |worker: &Worker| {
+        let is_acknowledged = |worker: &Worker| {
             matches!(worker.state, remuda_registry::worker::WorkerState::Retired { acknowledged: true, .. })
         };
-        let waited = |worker: &Worker| worker.state.kind() == StateKind::Retired && !knows(worker);
-        let waits: Vec<_> = self.bench.workers().into_values().filter(waited).collect();
+        let awaits_acknowledgment = |worker: &Worker| worker.state.kind() == StateKind::Retired && !is_acknowledged(worker);
+        let waits: Vec<_> = self.bench.workers().into_values().filter(awaits_acknowledgment).collect();
         // Prefer a worker whose retirement is unacknowledged. Otherwise pick any retired worker, or occasionally any
         // worker.
         let waiting = self.rng.pick(&waits).filter(|_| !self.seq.is_multiple_of(4)).cloned();
@@ -339,11 +339,11 @@ impl Chaos {
         if self.accounts % 60 >= 45 && (!is_agent || number >= AGENTS) {
             return Command::RemoveAccount { account };
         }
-        let strange = !is_agent && self.accounts.is_multiple_of(17);
+        let wrong_secret = !is_agent && self.accounts.is_multiple_of(17);
         let joins = is_agent && self.accounts.is_multiple_of(3);
         let account = Box::new(NewAccount {
             account,
-            secret: secret(if strange { 99 } else { number }),
+            secret: secret(if wrong_secret { 99 } else { number }),
             role: if is_agent { Role::Agent } else { Role::Join },
             pools: Scope(vec!["pool-*".into()]),
             lifetime: self.accounts.is_multiple_of(5).then_some(Millis::mins(1)),

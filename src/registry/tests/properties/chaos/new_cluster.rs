@@ -25,7 +25,7 @@ impl Chaos {
 
     /// Reconnects the agents. Some report a different epoch than the state has, as if they had since cleaned a worker
     /// or leased it again.
-    pub(crate) fn agents_return(&mut self, first: Token) {
+    pub(crate) fn reconnect_agents(&mut self, first: Token) {
         for _ in 0..3 * AGENTS {
             let Command::OpenSession(mut open) = self.open() else { unreachable!("it opens a session") };
             for presence in &mut open.workers {

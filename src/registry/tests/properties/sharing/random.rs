@@ -52,7 +52,7 @@ fn job(rng: &mut Rng, at: u64) -> Job {
 }
 
 /// Asserts that no grant exceeds a limit and that only preemptible jobs are preempted.
-fn judge(state: &State, events: &[Event], seen: &Seen) {
+fn check_events(state: &State, events: &[Event], seen: &Seen) {
     let sharing = &state.pool(&pool()).expect("it is there").spec.placement.sharing;
     let note = |what| *seen.borrow_mut().entry(what).or_default() += 1;
     let labels = |id: &WorkerId| Some(&state.worker(id)?.lease()?.job_labels);
@@ -80,7 +80,7 @@ fn judge(state: &State, events: &[Event], seen: &Seen) {
     }
 }
 
-fn disturb(farm: &mut Farm, rng: &mut Rng) {
+fn inject_fault(farm: &mut Farm, rng: &mut Rng) {
     let (kind, count) = KINDS[rng.index(KINDS.len())];
     let worker = format!("{kind}-{}", rng.below(count));
     match rng.below(100) {
@@ -106,14 +106,14 @@ fn run(seed: u64, seen: &Seen) {
     farm.watch = Box::new(move |state, events| {
         if !events.is_empty() {
             assert_eq!(state.check(), Ok(()), "seed {seed} at {}", state.log_time());
-            judge(state, events, &seen);
+            check_events(state, events, &seen);
         }
     });
     while farm.now < SECONDS {
         if rng.chance(if farm.state.waiters().count() < 12 { 200 } else { 20 }) {
             farm.add(job(&mut rng, 0));
         }
-        disturb(&mut farm, &mut rng);
+        inject_fault(&mut farm, &mut rng);
         farm.run_until(farm.now + 1);
     }
     for (kind, count) in KINDS {

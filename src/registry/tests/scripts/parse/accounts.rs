@@ -8,8 +8,8 @@ use super::{Args, Parsed, actor, secret};
 
 /// Parses `account NAME ROLE [pools="ci,gpu-*"] [secret=k] [lifetime=10s] [uses=1] [join=NAME] [team=NAME]`.
 pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
-    let name = args.need()?;
-    let role = match args.need()? {
+    let name = args.required()?;
+    let role = match args.required()? {
         "viewer" => Role::Viewer,
         "client" => Role::Client,
         "operator" => Role::Operator,
@@ -36,5 +36,5 @@ pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
 }
 
 pub(super) fn remove_account(args: &mut Args<'_>) -> Parsed<Command> {
-    Ok(Command::RemoveAccount { account: AccountId::from(args.need()?) })
+    Ok(Command::RemoveAccount { account: AccountId::from(args.required()?) })
 }

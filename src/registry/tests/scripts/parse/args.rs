@@ -17,12 +17,12 @@ impl<'a> Args<'a> {
     }
 
     /// Takes the next positional argument, if any.
-    pub(crate) fn word(&mut self) -> Option<&'a str> {
+    pub(crate) fn positional(&mut self) -> Option<&'a str> {
         self.0.next_pos()
     }
 
-    pub(super) fn need(&mut self) -> Parsed<&'a str> {
-        self.word().ok_or_else(|| "a positional argument is missing".into())
+    pub(super) fn required(&mut self) -> Parsed<&'a str> {
+        self.positional().ok_or_else(|| "a positional argument is missing".into())
     }
 
     /// Takes the value of the argument `key=value`, if present.
@@ -47,11 +47,11 @@ impl<'a> Args<'a> {
     }
 
     pub(crate) fn duration(&mut self) -> Parsed<Millis> {
-        millis(self.need()?)
+        millis(self.required()?)
     }
 
     pub(crate) fn number(&mut self) -> Parsed<u64> {
-        Ok(self.need()?.parse()?)
+        Ok(self.required()?.parse()?)
     }
 
     /// Returns an error if any argument has not been consumed.
@@ -61,10 +61,10 @@ impl<'a> Args<'a> {
 
     /// Returns `true` if the next positional argument is `flag`, such as `now`. Any other argument is an error.
     pub(super) fn flag(&mut self, flag: &str) -> Parsed<bool> {
-        match self.word() {
+        match self.positional() {
             None => Ok(false),
-            Some(word) if word == flag => Ok(true),
-            Some(word) => Err(format!("unexpected {word}").into()),
+            Some(positional) if positional == flag => Ok(true),
+            Some(positional) => Err(format!("unexpected {positional}").into()),
         }
     }
 }

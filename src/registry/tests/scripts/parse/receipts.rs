@@ -29,11 +29,11 @@ pub(super) fn report(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
         plan = if open.stop_only.is_some() { plan.stop_only() } else { plan };
     }
     let mut receipt = receipt::clean(&plan, args.parsed("generation")?.unwrap_or(generation));
-    spoil(&mut receipt, args)?;
+    apply_faults(&mut receipt, args)?;
     Ok(Command::CompleteCleaning { worker, run: run.unwrap_or(Token(0)), session, receipt: receipt.into() })
 }
 
-fn spoil(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
+fn apply_faults(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
     for (key, outcome) in [
         ("failed", StepOutcome::Failed),
         ("timed_out", StepOutcome::TimedOut),

@@ -32,8 +32,8 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     if let Some(max_uses) = args.parsed("max_uses")? {
         spec.reuse.max_uses = Some(max_uses);
     }
-    if let Some((code, word)) = args.key("exit").and_then(|rule| rule.split_once('/')) {
-        spec.faults.exit_codes.insert(code.parse()?, super::declared(word)?);
+    if let Some((code, positional)) = args.key("exit").and_then(|rule| rule.split_once('/')) {
+        spec.faults.exit_codes.insert(code.parse()?, super::declared(positional)?);
     }
     let t = &mut spec.thresholds;
     for (key, place) in [
