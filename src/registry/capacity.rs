@@ -80,7 +80,8 @@ impl State {
             if count_in_service(&class.counts) > workers || !class.wait_keys.is_empty() {
                 needed.insert(host);
             } else if workers > 0 {
-                let sampled = class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
+                let sampled =
+                    class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
                 let rows =
                     sampled.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
                 let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
@@ -131,7 +132,8 @@ impl Outlook {
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let at_once = self.yielding(fitting) + fitting.workers[StateKind::Available as usize] + added;
-            let (waiting, workers) = (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
+            let (waiting, workers) =
+                (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
             short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
         }
         let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);

@@ -59,7 +59,9 @@ impl State {
     fn check_group(&self) -> CheckResult {
         let group = self.group();
         ensure(group.held_until <= group.log_time + limits::GRACE, || "the grace period exceeds its maximum".into())?;
-        ensure(group.cluster.is_some() == (group.feature_level > 0), || "only one of the cluster ID and the feature level is set".into())?;
+        ensure(group.cluster.is_some() == (group.feature_level > 0), || {
+            "only one of the cluster ID and the feature level is set".into()
+        })?;
         ensure(group.feature_level <= limits::FEATURE_LEVEL, || "an unknown feature level".into())?;
         let begin = self.lineage.get(&()).map_or(0, |lineage| lineage.first_token.0);
         ensure(begin <= group.next_token, || "the cluster's first token is ahead of the token counter".into())
@@ -107,8 +109,12 @@ impl State {
             })?;
             let Some(agent) = agent else { continue };
             let row = self.agents.get(&agent);
-            ensure(row.is_some() == account.expires_at.is_none(), || format!("account {id} must expire exactly when its agent has no row"))?;
-            ensure(row.is_none_or(|row| row.key == account.secret), || format!("account {id} does not match its agent's key"))?;
+            ensure(row.is_some() == account.expires_at.is_none(), || {
+                format!("account {id} must expire exactly when its agent has no row")
+            })?;
+            ensure(row.is_none_or(|row| row.key == account.secret), || {
+                format!("account {id} does not match its agent's key")
+            })?;
         }
         Ok(())
     }
@@ -117,7 +123,9 @@ impl State {
         for (id, pool) in self.pools.iter() {
             let index = &self.index.pools[id];
             ensure(pool.spec.violations().is_empty(), || format!("pool {id} has invalid settings"))?;
-            ensure(index.class_of.len() == index.classes.len(), || format!("pool {id} has two classes with the same labels"))?;
+            ensure(index.class_of.len() == index.classes.len(), || {
+                format!("pool {id} has two classes with the same labels")
+            })?;
             let empties = index.counts[StateKind::Retired as usize] == index.counts.iter().sum::<u64>();
             ensure(pool.closed.is_none() || (empties && !pool.grants_pending), || {
                 format!("pool {id} is deleted but still in use")
@@ -132,7 +140,9 @@ impl State {
             for (key, queue) in &index.wait_queues {
                 let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a wait queue is empty"))?;
                 let waits = self.index.shares.contains_key(id) || self.free_for(id, key, *first).is_none();
-                ensure(waits || pool.grants_pending, || format!("pool {id}: waiter {} is waiting although a worker is free for it", first.1))?;
+                ensure(waits || pool.grants_pending, || {
+                    format!("pool {id}: waiter {} is waiting although a worker is free for it", first.1)
+                })?;
             }
             self.check_statistics(id).map_err(|why| format!("pool {id}: {why}"))?;
         }
@@ -148,7 +158,11 @@ impl State {
     /// different workers.
     fn check_selector_cache(&self) -> CheckResult {
         for (pool, selector_cache) in &self.selector_cache {
-            let index = self.index.pools.get(pool).ok_or_else(|| format!("selector matches are cached for unknown pool {pool}"))?;
+            let index = self
+                .index
+                .pools
+                .get(pool)
+                .ok_or_else(|| format!("selector matches are cached for unknown pool {pool}"))?;
             for (selector, classes) in selector_cache {
                 let fit = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
                 let right = fit.map(|(number, _)| number).eq(classes.iter());

@@ -65,7 +65,8 @@ enum RetentionPriority {
     Failed,
 }
 
-const RETENTION_PRIORITIES: [RetentionPriority; 3] = [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
+const RETENTION_PRIORITIES: [RetentionPriority; 3] =
+    [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
 
 /// The key that orders ended returns for trimming: retention priority, end time and return ID.
 type TrimKey = (RetentionPriority, LogTime, Token);
@@ -319,7 +320,13 @@ impl Cold {
     }
 
     /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
-    fn next_return_to_trim(&self, oldest: [Option<TrimKey>; 3], now: LogTime, age: Millis, limit: usize) -> Option<TrimKey> {
+    fn next_return_to_trim(
+        &self,
+        oldest: [Option<TrimKey>; 3],
+        now: LogTime,
+        age: Millis,
+        limit: usize,
+    ) -> Option<TrimKey> {
         let [fine, job_failed, failed] = oldest;
         let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
         let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);

@@ -47,7 +47,13 @@ impl<K: Ord> DeadlineIndex<K> {
     pub(crate) const SLOT_BYTES: usize = size_of::<LogTime>() + size_of::<bool>();
 
     pub(crate) const fn new() -> Self {
-        Self { ends: Vec::new(), ordered: Vec::new(), order: BTreeSet::new(), deferred: VecDeque::new(), deferred_in_entry: 0 }
+        Self {
+            ends: Vec::new(),
+            ordered: Vec::new(),
+            order: BTreeSet::new(),
+            deferred: VecDeque::new(),
+            deferred_in_entry: 0,
+        }
     }
 
     /// Builds the index from all deadlines at once, which is faster than inserting them one by one.
@@ -140,7 +146,11 @@ impl<K: Ord> DeadlineIndex<K> {
             }
         }
         let ordered = self.ordered.iter().filter(|ordered| **ordered).count();
-        if ordered == self.order.len() { Ok(()) } else { Err("the index contains deadlines that belong to no slot".into()) }
+        if ordered == self.order.len() {
+            Ok(())
+        } else {
+            Err("the index contains deadlines that belong to no slot".into())
+        }
     }
 }
 
@@ -158,7 +168,8 @@ mod tests {
             ends.set(slot, name(slot), far, start);
         }
         ends.set(4, name(4), LogTime(9_000), start);
-        let order = |ends: &DeadlineIndex<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
+        let order =
+            |ends: &DeadlineIndex<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
         assert_eq!(order(&ends), ["thing-4"]);
         ends.set(4, name(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
@@ -184,8 +195,16 @@ mod tests {
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
             ends.order().len()
         };
-        assert_eq!(enter(&mut ends, 0..3 * most, LogTime(0)), 2 * DEFERRED_PER_ENTRY_MAX, "it orders the others itself");
-        assert_eq!(enter(&mut ends, 3 * most..4 * most, LogTime(1)), 2 * DEFERRED_PER_ENTRY_MAX, "each may leave as many");
+        assert_eq!(
+            enter(&mut ends, 0..3 * most, LogTime(0)),
+            2 * DEFERRED_PER_ENTRY_MAX,
+            "it orders the others itself"
+        );
+        assert_eq!(
+            enter(&mut ends, 3 * most..4 * most, LogTime(1)),
+            2 * DEFERRED_PER_ENTRY_MAX,
+            "each may leave as many"
+        );
         assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * DEFERRED_PER_ENTRY_MAX);
         ends.check(LogTime(0) + INDEX_DELAY, Some).unwrap();
     }

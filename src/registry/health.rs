@@ -169,7 +169,8 @@ impl Thresholds {
                     let misses = !side.is_within(measured, bound);
                     missed.set(measure, misses);
                     let because = if self.of(measure) == Some(bound) { "" } else { " again" };
-                    misses.then(|| (false, format!("{name} {measured}, wanted {} {bound}{because}", side.description())))
+                    misses
+                        .then(|| (false, format!("{name} {measured}, wanted {} {bound}{because}", side.description())))
                 }
             };
             if let (None, Some((unmeasured, description))) = (&first, miss) {

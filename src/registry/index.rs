@@ -255,7 +255,8 @@ impl Index {
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
         let mut all = all.peekable();
         while let Some(pool_id) = all.peek().map(|(id, _)| id.pool.clone()) {
-            let pool = self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers belong to unknown pool {pool_id}"))?;
+            let pool =
+                self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers belong to unknown pool {pool_id}"))?;
             let (mut free, mut idle): (BTreeMap<u32, Vec<_>>, _) = (BTreeMap::new(), Vec::new());
             while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
                 let keys = IndexKeys::of(worker);
@@ -515,7 +516,9 @@ impl PoolIndex {
     /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
     pub(crate) fn lacks_one(&self, key: &QueueKey) -> bool {
         let (queue, count) = (self.wait_queues.get(key), u64::from(key.1));
-        queue.is_some_and(|queue| count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1))
+        queue.is_some_and(|queue| {
+            count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1)
+        })
     }
 
     /// Returns `true` if at least `count` of the workers that match a queue are free, leased or being cleaned.

@@ -81,7 +81,12 @@ pub enum JobEnd {
 impl JobEnd {
     /// Determines how a job ended if no operator stopped it. `reported` is the holder's outcome and exit code, and
     /// `has_session` says whether the worker's agent is connected.
-    pub(crate) fn of(lease: &Lease, cause: Cause, reported: (Option<JobOutcome>, Option<u8>), has_session: bool) -> Self {
+    pub(crate) fn of(
+        lease: &Lease,
+        cause: Cause,
+        reported: (Option<JobOutcome>, Option<u8>),
+        has_session: bool,
+    ) -> Self {
         match lease.job_labels.get(RESULT_LABEL).filter(|_| cause == Cause::Returned).map(|result| &**result) {
             Some("failed") => return Self::Failed,
             Some("cancelled") => return Self::Stopped { actor: lease.holder.clone(), reason: "cancelled".into() },

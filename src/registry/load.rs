@@ -192,7 +192,8 @@ impl State {
             }
         }
         for ((pool, number), labels) in self.classes.iter() {
-            let pool = index.pools.get_mut(pool).ok_or_else(|| format!("class {number} belongs to unknown pool {pool}"))?;
+            let pool =
+                index.pools.get_mut(pool).ok_or_else(|| format!("class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
         for (id, agent) in self.agents.iter() {

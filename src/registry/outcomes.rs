@@ -193,7 +193,8 @@ impl Outcomes {
             }
             self.index_outcome(client, &id, at);
         }
-        self.ends = DeadlineIndex::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
+        self.ends =
+            DeadlineIndex::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
         Ok(())
     }
 

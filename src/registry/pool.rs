@@ -287,7 +287,8 @@ impl PoolSpec {
         let fits = Millis(plan.budget().0.saturating_add(check.0)) < self.cleaning.timeout;
         // Steps that exceed the timeout on their own have already been reported.
         if check == Millis(0) || (!fits && plan.budget() < self.cleaning.timeout) {
-            violations.add("plan.check_timeout", "must be above zero, and with the steps' timeouts below cleaning.timeout");
+            violations
+                .add("plan.check_timeout", "must be above zero, and with the steps' timeouts below cleaning.timeout");
         }
         let delays = plan.probes.iter().map(|probe| probe.initial_delay.0).fold(0, u64::saturating_add);
         if delays >= check.0.max(1) {

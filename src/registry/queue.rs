@@ -296,10 +296,11 @@ impl Outlook {
         let is_served = !party.makes_way && !fitting.is_stuck(*count);
         let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
         let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.yielding(fitting);
-        let wait_with_preemption = (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
+        let wait_with_preemption =
+            (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
         let rivals = others().filter(|other| !other.party.makes_way);
-        let in_turn =
-            (is_served && wanted.work > 0).then(|| expected((own.has, wanted), rivals, count_in_service(&fitting.workers)));
+        let in_turn = (is_served && wanted.work > 0)
+            .then(|| expected((own.has, wanted), rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
         let others = first.into_iter().take(RIVALS_LISTED_MAX).map(|(rival, _)| rival).collect();

@@ -179,7 +179,8 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         changed.dedup();
         let changed = changed.into_iter().filter_map(|at| self.get(at)).filter(|slot| slot.changed);
         let mut buffer = Vec::new();
-        let digest_delta = changed.map(|slot| self.hash(slot, &mut buffer).wrapping_sub(u128::from_le_bytes(slot.hash)));
+        let digest_delta =
+            changed.map(|slot| self.hash(slot, &mut buffer).wrapping_sub(u128::from_le_bytes(slot.hash)));
         digest_delta.fold(self.digest_delta, u128::wrapping_add)
     }
 

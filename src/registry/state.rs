@@ -357,7 +357,11 @@ impl State {
 
     fn move_worker(&mut self, id: &WorkerId, before: Option<IndexKeys>, after: Option<IndexKeys>) {
         self.index.move_worker(id, before.as_ref(), after.as_ref());
-        self.update_warm_index(id, before.as_ref().and_then(IndexKeys::offer), after.as_ref().and_then(IndexKeys::offer));
+        self.update_warm_index(
+            id,
+            before.as_ref().and_then(IndexKeys::offer),
+            after.as_ref().and_then(IndexKeys::offer),
+        );
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");

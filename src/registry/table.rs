@@ -206,7 +206,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     fn place(&mut self, hash: u32, at: u32) {
-        self.places.insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
+        self.places
+            .insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
     }
 
     /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up

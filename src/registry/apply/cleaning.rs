@@ -259,7 +259,8 @@ impl Entry<'_> {
         cleaning.assigned = self.moment;
         cleaning.queued = None;
         cleaning.started = None;
-        let detail = StepDetail { verdict: Some(run_result.verdict), evidence: run_result.evidence, ..run_detail(&cleaning) };
+        let detail =
+            StepDetail { verdict: Some(run_result.verdict), evidence: run_result.evidence, ..run_detail(&cleaning) };
         self.step(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
     }
 }

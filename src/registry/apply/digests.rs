@@ -115,7 +115,8 @@ impl Entry<'_> {
     fn settle(&mut self, mark: Revision, agreed: Digest, reports: &BTreeMap<ReplicaId, Digest>) {
         self.state.marks.edit(&mark).expect("the caller has found the mark").agreed = Some(agreed);
         let older = self.state.marks.iter().take_while(|(older, _)| **older < mark);
-        let superseded: Vec<Revision> = older.filter(|(_, older)| older.is_disputed()).map(|(older, _)| *older).collect();
+        let superseded: Vec<Revision> =
+            older.filter(|(_, older)| older.is_disputed()).map(|(older, _)| *older).collect();
         for older in &superseded {
             self.state.marks.remove(older);
         }

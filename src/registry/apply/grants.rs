@@ -69,7 +69,8 @@ impl Entry<'_> {
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         if let Some(cache) = CacheId::of(spec, &acquire.job_labels).filter(|_| count == 1) {
-            let warm = self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
+            let warm =
+                self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
                 return Some(vec![self.state.intern_worker_id(&id)]);
             }
@@ -192,7 +193,9 @@ impl Entry<'_> {
         }
         let waited = self.now().since(waiter.queued_at);
         let end = match turn {
-            Some(turn) => WaiterEnd::Served { worker, epoch, grounds: Box::new(self.record_turn(&waiter, count, turn)) },
+            Some(turn) => {
+                WaiterEnd::Served { worker, epoch, grounds: Box::new(self.record_turn(&waiter, count, turn)) }
+            }
             None => WaiterEnd::Granted { worker, epoch },
         };
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: waiter.id, request: waiter.request, end, waited });

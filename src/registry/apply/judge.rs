@@ -72,8 +72,12 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
         return Some(Evaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
     let is_skipped = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
-    let required =
-        criteria.spec.plan.steps.iter().filter(|step| step.is_for(criteria.attempt, criteria.cause) && !is_skipped(step));
+    let required = criteria
+        .spec
+        .plan
+        .steps
+        .iter()
+        .filter(|step| step.is_for(criteria.attempt, criteria.cause) && !is_skipped(step));
     // Fast path: if no step failed, each only has to be present, and most receipts list them in plan order.
     let all_good = !receipt.steps.iter().any(step_failed);
     let mut next = receipt.steps.iter();
@@ -209,8 +213,11 @@ mod tests {
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {
-        evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { generation, stop_only, ..criteria(spec) })
-            .verdict
+        evaluate_receipt(
+            EncodedReceipt::from(receipt.clone()).view(),
+            Criteria { generation, stop_only, ..criteria(spec) },
+        )
+        .verdict
     }
 
     #[test]
@@ -273,7 +280,11 @@ mod tests {
             let breaker = crate::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);
             assert_eq!(
-                evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { breakers, ..criteria(&spec) }).verdict,
+                evaluate_receipt(
+                    EncodedReceipt::from(receipt.clone()).view(),
+                    Criteria { breakers, ..criteria(&spec) }
+                )
+                .verdict,
                 Verdict::Clean,
                 "it is suspended"
             );
@@ -288,7 +299,11 @@ mod tests {
         let mut gentle = passing_receipt(&spec);
         gentle.steps.remove(last);
         let evaluate = |attempt, cause| {
-            evaluate_receipt(EncodedReceipt::from(gentle.clone()).view(), Criteria { attempt, cause, ..criteria(&spec) }).verdict
+            evaluate_receipt(
+                EncodedReceipt::from(gentle.clone()).view(),
+                Criteria { attempt, cause, ..criteria(&spec) },
+            )
+            .verdict
         };
         assert_eq!(evaluate(1, Cause::Returned), Verdict::Clean);
         assert!(matches!(evaluate(2, Cause::Returned), Verdict::Unclean(_)));

@@ -65,7 +65,8 @@ impl State {
         let mut candidates: Vec<_> =
             eligible.filter_map(|key| Some((share.first_preemptor(index, key, queued_by)?, key))).collect();
         candidates.sort_unstable();
-        let mut preemptions = candidates.into_iter().map(|((_, waiter), key)| (waiter, self.preemption_victims(pool, key)));
+        let mut preemptions =
+            candidates.into_iter().map(|((_, waiter), key)| (waiter, self.preemption_victims(pool, key)));
         preemptions.find(|(_, workers)| !workers.is_empty())
     }
 

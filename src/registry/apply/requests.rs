@@ -81,7 +81,8 @@ impl Entry<'_> {
     fn look_up_request(&mut self, mark: &RequestMark, command: &Command) -> Result<RequestLookup, Refusal> {
         let request = || mark.id.clone();
         validate_request_id(&mark.id)?;
-        if self.is_acknowledged(&mark.id) || matches!(&mark.id, RequestId::Numbered { seq, .. } if *seq < mark.answered_below)
+        if self.is_acknowledged(&mark.id)
+            || matches!(&mark.id, RequestId::Numbered { seq, .. } if *seq < mark.answered_below)
         {
             return Err(Refusal::RequestTooOld { request: request() });
         }
@@ -99,7 +100,9 @@ impl Entry<'_> {
         self.check_request_window(&mark.id, mark.not_after)?;
         match self.check_outcome_capacity(&mark.id, mark.answered_below) {
             Ok(()) => Ok(RequestLookup::Recorded),
-            Err(Refusal::TooManyOutcomes { limit }) if limit == limits::OUTCOMES_MAX as u64 && releases_resources(command) => {
+            Err(Refusal::TooManyOutcomes { limit })
+                if limit == limits::OUTCOMES_MAX as u64 && releases_resources(command) =>
+            {
                 Ok(RequestLookup::Unrecorded)
             }
             Err(refusal) => Err(refusal),

@@ -42,7 +42,9 @@ impl Entry<'_> {
         let workers: Vec<_> = workers.take(limits::ROOT_RECHECKS_MAX).map(|(id, _)| id.clone()).collect();
         for id in &workers {
             match &self.state.workers.get(id).expect("it was listed a moment ago").state {
-                WorkerState::Maintenance(maintenance) if maintenance.lost_at.is_none() && Some(&maintenance.reason) == failed.as_ref() => {
+                WorkerState::Maintenance(maintenance)
+                    if maintenance.lost_at.is_none() && Some(&maintenance.reason) == failed.as_ref() =>
+                {
                     // The worker was not at fault, so reset its retry count.
                     self.state.change_worker(id, Worker::reset_retries);
                     self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());

@@ -19,7 +19,7 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{Criteria, Evaluation, truncate_evidence, evaluate_receipt};
+use super::judge::{Criteria, Evaluation, evaluate_receipt, truncate_evidence};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
@@ -86,7 +86,8 @@ impl Entry<'_> {
         validate_receipt_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
-        let Evaluation { verdict, evidence, culprit, missed } = evaluate_receipt(receipt, self.criteria(worker, cleaning));
+        let Evaluation { verdict, evidence, culprit, missed } =
+            evaluate_receipt(receipt, self.criteria(worker, cleaning));
         let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
@@ -170,7 +171,9 @@ impl Entry<'_> {
         let (mut free, mut busy) = (Vec::new(), Vec::new());
         for sibling in self.state.workers_of(agent).filter(|sibling| sibling.id != *id) {
             match sibling.state.kind() {
-                StateKind::Ready | StateKind::Available if had_overlapping_lease(sibling) => free.push(sibling.id.clone()),
+                StateKind::Ready | StateKind::Available if had_overlapping_lease(sibling) => {
+                    free.push(sibling.id.clone())
+                }
                 StateKind::Busy if !sibling.suspected() && sibling.token < ended => {
                     busy.push((sibling.id.clone(), sibling.token))
                 }

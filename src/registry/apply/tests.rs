@@ -263,7 +263,12 @@ impl Group {
         }
     }
 
-    pub(super) fn return_worker(&mut self, id: &WorkerId, epoch: Token, outcome: JobOutcome) -> Result<Outcome, Refusal> {
+    pub(super) fn return_worker(
+        &mut self,
+        id: &WorkerId,
+        epoch: Token,
+        outcome: JobOutcome,
+    ) -> Result<Outcome, Refusal> {
         let job =
             self.state.worker(id).and_then(Worker::lease).map_or_else(|| "none".into(), |lease| lease.job.clone());
         self.run(Command::BeginReturn {

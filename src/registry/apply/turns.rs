@@ -195,11 +195,13 @@ impl State {
         }
         let mut grants = Vec::new();
         for (class, id) in named {
-            let turn = self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.requested_count(turn.place.1) == 1);
+            let turn =
+                self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.requested_count(turn.place.1) == 1);
             grants.extend(turn.map(|turn| (turn, vec![id])));
         }
         for (waiter, (turn, classes)) in firsts {
-            let workers = first_free(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
+            let workers =
+                first_free(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
             grants.extend(workers.map(|workers| (turn, workers)));
         }
         grants.into_iter().min_by_key(|(turn, _)| *turn)

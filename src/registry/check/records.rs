@@ -29,7 +29,9 @@ impl State {
             let bounded = waiter.expires_at <= waiter.queued_at + limits::WAIT_MAX;
             ensure(*id == waiter.id && bounded, || format!("waiter {id} has the wrong ID or waits too long"))?;
             let Some(row) = waiter.request.as_ref().and_then(|request| self.outcome(request)) else { continue };
-            ensure(row.record == Record::Waiting { waiter: *id }, || format!("waiter {id}: its request does not wait"))?;
+            ensure(row.record == Record::Waiting { waiter: *id }, || {
+                format!("waiter {id}: its request does not wait")
+            })?;
         }
         Ok(())
     }
@@ -45,7 +47,9 @@ impl State {
             let ordered = row.workers.is_sorted_by_key(|strike| strike.at);
             let newest = row.workers.last().map_or(LogTime(0), |strike| strike.at);
             ensure(ordered && newest <= self.log_time(), || error("its times are out of order"))?;
-            ensure(row.blocked.is_some() == (row.lives_until == LogTime::MAX), || error("its expiry does not match whether it is blocked"))?;
+            ensure(row.blocked.is_some() == (row.lives_until == LogTime::MAX), || {
+                error("its expiry does not match whether it is blocked")
+            })?;
             ensure(row.lives_until > newest, || error("it expires before its newest strike"))?;
         }
         for (id, index) in &self.index.pools {
@@ -103,7 +107,9 @@ impl State {
     fn check_client(&self, id: &ClientId, client: &crate::request::ClientRow) -> CheckResult {
         let (mut rows, mut last) = (0, LogTime(0));
         for seq in self.outcomes_of(id) {
-            ensure(seq >= client.answered_below, || format!("the answer to {seq} is stored although the client acknowledged it"))?;
+            ensure(seq >= client.answered_below, || {
+                format!("the answer to {seq} is stored although the client acknowledged it")
+            })?;
             let request = RequestId::Numbered { client: id.clone(), seq };
             let until = self.outcome(&request).map_or(LogTime::MAX, |row| row.lives_until);
             last = if until < LogTime::MAX { last.max(until) } else { last };

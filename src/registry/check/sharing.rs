@@ -29,13 +29,18 @@ impl State {
         ensure(self.pools_to_serve.is_empty(), || "a pool is left unserved".into())?;
         let firsts: Vec<_> = self.index.shares.values().flat_map(|share| share.first_waiters()).collect();
         for (id, _) in self.since.iter() {
-            ensure(firsts.iter().any(|(_, first)| first == id), || format!("waiter {id} has a line start time but is not first in its line"))?;
+            ensure(firsts.iter().any(|(_, first)| first == id), || {
+                format!("waiter {id} has a line start time but is not first in its line")
+            })?;
         }
         for (id, waiter) in self.asked.iter() {
             let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
             let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
-            let (waiter, share) = waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
-            ensure(worker.is_some_and(Worker::is_being_freed), || format!("{id} is marked as preempted but is not being freed"))?;
+            let (waiter, share) =
+                waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
+            ensure(worker.is_some_and(Worker::is_being_freed), || {
+                format!("{id} is marked as preempted but is not being freed")
+            })?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
             let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
             ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
@@ -82,7 +87,9 @@ impl State {
         // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
         let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
-        ensure(excused || unserved.is_none(), || format!("waiter {unserved:?} is waiting although workers are free for it"))
+        ensure(excused || unserved.is_none(), || {
+            format!("waiter {unserved:?} is waiting although workers are free for it")
+        })
     }
 }
 
@@ -96,7 +103,8 @@ impl PoolRows<'_> {
     }
 
     fn is_satisfiable(&self, waiter: &Waiter) -> bool {
-        let coming = |worker: &&&Worker| IN_SERVICE_STATES.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
+        let coming =
+            |worker: &&&Worker| IN_SERVICE_STATES.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
         self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
     }
 

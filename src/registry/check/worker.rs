@@ -41,7 +41,9 @@ impl State {
             WorkerState::Retired { .. } => {}
         }
         let kept = self.cold.has_evidence(id);
-        ensure(!kept || kind == StateKind::Maintenance, || "evidence is stored although it is not in Maintenance".into())?;
+        ensure(!kept || kind == StateKind::Maintenance, || {
+            "evidence is stored although it is not in Maintenance".into()
+        })?;
         self.check_deadline(worker)?;
         check_broken(worker, kind)?;
         check_kept_from_use(worker, kind)?;
@@ -122,7 +124,9 @@ fn check_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> CheckResul
         closed.run == worker.token && closed.verdict == RunVerdict::Clean && closed.to == StateKind::Ready
     });
     ensure(passed, || "it is offered without a clean receipt of its newest run".into())?;
-    ensure(worker.missed_thresholds().is_empty(), || format!("it is offered and missed {}", worker.missed_thresholds()))?;
+    ensure(worker.missed_thresholds().is_empty(), || {
+        format!("it is offered and missed {}", worker.missed_thresholds())
+    })?;
     ensure(cleaned_at <= now, || "it was cleaned in the future".into())
 }
 
@@ -163,7 +167,9 @@ fn check_kept_from_use(worker: &Worker, kind: StateKind) -> CheckResult {
 fn check_failures(worker: &Worker) -> CheckResult {
     let failures = worker.failures();
     let left = failures.probation;
-    ensure(left == 0 || worker.retries > 0, || format!("{left} probation leases remain although it was never retried"))?;
+    ensure(left == 0 || worker.retries > 0, || {
+        format!("{left} probation leases remain although it was never retried")
+    })?;
     let marked = worker.lease().is_none_or(|lease| lease.probation == (left > 0));
     ensure(marked, || "its lease does not say whether it is on probation".into())?;
     let counts = [failures.failed_jobs.len(), failures.outages.len(), failures.culprits.len()];

@@ -161,7 +161,8 @@ impl FaultRules {
         violations.at_most("faults.worker_jobs", self.worker_jobs, bounds::STRIKES_MAX);
         violations.within("faults.window", self.window, bounds::FAULT_WINDOW_MIN, bounds::WINDOW_MAX);
         if self.exit_codes.contains_key(&0) {
-            violations.add("faults.exit_codes", "must not have status 0: a job that succeeds says nothing of its worker");
+            violations
+                .add("faults.exit_codes", "must not have status 0: a job that succeeds says nothing of its worker");
         }
     }
 }

@@ -139,7 +139,8 @@ impl ShareIndex {
             counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
             return;
         }
-        let preemptors = &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].preemptors;
+        let preemptors =
+            &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].preemptors;
         if insert {
             preemptors.insert(&(), &counters, (waiter.queued_at, waiter.id));
         } else {
@@ -214,7 +215,8 @@ impl ShareIndex {
         let bound = self.sharing.bound(counter);
         let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
         let Some(queues) = self.reservers.get(counter).filter(|_| room > 0) else { return room };
-        let satisfiable = queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
+        let satisfiable =
+            queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
         let first = satisfiable.filter_map(|(key, reservers)| Some((*reservers.first()?, key.1))).min();
         room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
     }
@@ -245,8 +247,9 @@ impl ShareIndex {
         let is_fair = self.sharing.share_by.is_some();
         let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
         let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
-        let has =
-            |team: &Team, scope: &Scope| workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope);
+        let has = |team: &Team, scope: &Scope| {
+            workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope)
+        };
         for key in &open {
             self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)].sort(&scope, &has);
         }

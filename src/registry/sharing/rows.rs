@@ -170,6 +170,7 @@ impl State {
 fn list_yielding(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();
-    let is_preemptible = worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
+    let is_preemptible =
+        worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
     share.list_yielding((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
 }

@@ -24,7 +24,9 @@ fn group(job_key_workers: u32) -> Group {
 
 /// Has a job with this key declare the worker broken, and then resumes the worker.
 fn dirty_worker(group: &mut Group, key: &str) {
-    let Outcome::Granted(grant) = group.ok(acquire_with_key(&format!("job-{key}"), key, Millis(0))) else { panic!("not granted") };
+    let Outcome::Granted(grant) = group.ok(acquire_with_key(&format!("job-{key}"), key, Millis(0))) else {
+        panic!("not granted")
+    };
     group.return_worker(&grant.worker, grant.epoch, JobOutcome::Broken).expect("it is held");
     group.report("w1");
     group.operate("w1", Operation::Resume);

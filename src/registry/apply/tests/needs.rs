@@ -26,7 +26,9 @@ fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
     group.run(acquire("j3", Millis::mins(30))).expect("it waits");
     assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)]);
     assert_eq!(needs(&group)[0].since, Some(LogTime(1_000)));
-    let Command::AcquireWorker(mut unsatisfiable) = acquire("j4", Millis::mins(30)) else { unreachable!("it is an acquire") };
+    let Command::AcquireWorker(mut unsatisfiable) = acquire("j4", Millis::mins(30)) else {
+        unreachable!("it is an acquire")
+    };
     let moon = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
     unsatisfiable.selector = moon.clone();
     group.run(Command::AcquireWorker(unsatisfiable)).expect("it waits");

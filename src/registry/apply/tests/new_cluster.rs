@@ -227,7 +227,11 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
         ];
         for command in stale {
             let description = format!("{command:?}");
-            assert_eq!(group.run(command).map_err(|refusal| refusal.code()), Err(RefusalCode::EtagMismatch), "{description}");
+            assert_eq!(
+                group.run(command).map_err(|refusal| refusal.code()),
+                Err(RefusalCode::EtagMismatch),
+                "{description}"
+            );
         }
     }
     let etag = group.state.pool(&"ci".into()).map(|pool| pool.generation);
@@ -260,7 +264,9 @@ fn left(group: &Group) -> Vec<Millis> {
         ends.extend(worker.drain.as_ref().map(|drain| drain.deadline));
         match &worker.state {
             WorkerState::Busy(lease) => ends.push(lease.ends_by),
-            WorkerState::Maintenance(maintenance) => ends.extend([maintenance.retry_at, maintenance.lost_at].into_iter().flatten()),
+            WorkerState::Maintenance(maintenance) => {
+                ends.extend([maintenance.retry_at, maintenance.lost_at].into_iter().flatten())
+            }
             WorkerState::Lost { give_up_at } => ends.push(*give_up_at),
             WorkerState::Retired { remove_at, .. } => ends.push(*remove_at),
             WorkerState::Cleaning(_) | WorkerState::Ready { .. } | WorkerState::Available { .. } => {}

@@ -20,7 +20,9 @@ fn acquire_many(job: &str, count: u32) -> Command {
 
 /// Builds an acquire for `count` workers with the label `gpu`.
 fn acquire_many_with_gpu(job: &str, count: u32) -> Command {
-    let Command::AcquireWorkers { mut acquire, count } = acquire_many(job, count) else { unreachable!("it wants several") };
+    let Command::AcquireWorkers { mut acquire, count } = acquire_many(job, count) else {
+        unreachable!("it wants several")
+    };
     acquire.selector = Selector::new(vec![Requirement { key: "gpu".into(), condition: Condition::Exists }]);
     Command::AcquireWorkers { acquire, count }
 }
@@ -53,7 +55,9 @@ fn dropping_multi_acquire_serves_next_waiter_in_same_entry() {
 #[test]
 fn dropping_multi_acquire_frees_reserved_workers() {
     let mut group = Group::with_workers();
-    let Command::AcquireWorker(mut unsatisfiable) = acquire("vain", LONG_WAIT) else { unreachable!("it is an acquire") };
+    let Command::AcquireWorker(mut unsatisfiable) = acquire("vain", LONG_WAIT) else {
+        unreachable!("it is an acquire")
+    };
     unsatisfiable.selector = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
     enqueue(&mut group, Command::AcquireWorker(unsatisfiable));
     group.acquire("first");

@@ -86,7 +86,8 @@ pub(crate) fn waits(farm: &Farm, team: &str) -> (u64, u64) {
 pub(crate) fn estimate_accuracy(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
     let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.estimated_wait)));
     let long: Vec<_> = waited.filter(|(waited, _)| *waited > MIN).collect();
-    let is_near =
-        |(waited, estimated_wait): &&(u64, Option<u64>)| estimated_wait.is_some_and(|estimated_wait| estimated_wait * 2 >= *waited && estimated_wait <= waited * 2);
+    let is_near = |(waited, estimated_wait): &&(u64, Option<u64>)| {
+        estimated_wait.is_some_and(|estimated_wait| estimated_wait * 2 >= *waited && estimated_wait <= waited * 2)
+    };
     (long.len(), long.iter().filter(is_near).count())
 }

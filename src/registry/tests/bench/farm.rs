@@ -243,7 +243,8 @@ impl Farm {
 
     fn estimate_waits(&mut self, planned: &[Action]) {
         let arrived = planned.iter().filter_map(|next| if let Action::Acquire(job) = next { Some(*job) } else { None });
-        let arrived: Vec<_> = arrived.filter(|job| self.record_estimates && self.jobs[*job].starts.is_empty()).collect();
+        let arrived: Vec<_> =
+            arrived.filter(|job| self.record_estimates && self.jobs[*job].starts.is_empty()).collect();
         if !arrived.is_empty() {
             for (job, standing) in self.standings(&arrived) {
                 self.jobs[job].estimated_wait = standing.expected.map(|wait| wait.0 / 1_000);

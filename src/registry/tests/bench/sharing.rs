@@ -76,8 +76,9 @@ fn days(days: &[Vec<Job>]) {
         let [free, again, night] =
             [mean(&|it| it.free), mean(&|it| it.jobs.iter().map(lost).sum()), night].map(|s| s / 3600.0);
         let told = [true, false].map(|flood| {
-            let counts =
-                |it: &Farm| day::estimate_accuracy(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood);
+            let counts = |it: &Farm| {
+                day::estimate_accuracy(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood)
+            };
             100.0 * mean(&|it| counts(it).1 as u64) / mean(&|it| counts(it).0 as u64)
         });
         let (waits, had) = (waits.join(" | "), format!("{:.0}, {:.0} %", had("web"), had("bots")));

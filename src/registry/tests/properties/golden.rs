@@ -73,7 +73,8 @@ fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
     let (mut state, mut text) = (State::new(), String::new());
     for (revision, term, content) in log {
         content.apply(&mut state, *revision, *term).map_err(|error| format!("revision {revision}: {error}"))?;
-        writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content)).expect("a string takes all text");
+        writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content))
+            .expect("a string takes all text");
     }
     state.check()?;
     Ok(text)

@@ -73,7 +73,8 @@ fn simulated_day_has_short_waits_and_accurate_estimates() {
     farm.run_until(13 * HOUR);
     let ((web, _), (_, solo)) = (day::waits(&farm, "web"), day::waits(&farm, "solo"));
     assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
-    let (all, well) = day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
+    let (all, well) =
+        day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
     assert!(all > 300 && well * 10 >= all * 9, "{well} of {all} were told between half and twice their wait");
 }
 

@@ -319,7 +319,8 @@ impl Chaos {
         let is_acknowledged = |worker: &Worker| {
             matches!(worker.state, remuda_registry::worker::WorkerState::Retired { acknowledged: true, .. })
         };
-        let awaits_acknowledgment = |worker: &Worker| worker.state.kind() == StateKind::Retired && !is_acknowledged(worker);
+        let awaits_acknowledgment =
+            |worker: &Worker| worker.state.kind() == StateKind::Retired && !is_acknowledged(worker);
         let waits: Vec<_> = self.bench.workers().into_values().filter(awaits_acknowledgment).collect();
         // Prefer a worker whose retirement is unacknowledged. Otherwise pick any retired worker, or occasionally any
         // worker.
