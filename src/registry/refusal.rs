@@ -312,7 +312,7 @@ pub enum Refusal {
         latest: LogTime,
     },
     /// The client has too many unacknowledged outcomes, or the cluster's outcome table is full.
-    #[error("there are {limit} answers already that are kept for retries")]
+    #[error("too many responses are stored for retries: the limit is {limit}")]
     TooManyOutcomes {
         /// The limit that was reached.
         limit: u64,
