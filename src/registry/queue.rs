@@ -300,7 +300,7 @@ impl Outlook {
             (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
         let rivals = others().filter(|other| !other.party.makes_way);
         let in_turn = (is_served && wanted.work > 0)
-            .then(|| expected((own.has, wanted), rivals, count_in_service(&fitting.workers)));
+            .then(|| estimate_wait((own.has, wanted), rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
         let others = first.into_iter().take(RIVALS_LISTED_MAX).map(|(rival, _)| rival).collect();
@@ -312,7 +312,7 @@ impl Outlook {
 
 /// Estimates how long a team that holds `has` workers must wait to get those `wanted`. This is the work to be done
 /// until then, divided among the matching `workers`.
-fn expected<'a>(
+fn estimate_wait<'a>(
     (has, wanted): (u64, Demand),
     rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
     workers: u64,
