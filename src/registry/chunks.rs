@@ -1,19 +1,18 @@
-//! A vector that grows without moving what it has.
+//! An append-only vector that grows without moving its items.
 //!
-//! A `Vec` that is full copies itself into twice the room. With a million workers these are hundreds of megabytes, and all
-//! replicas copy them at the same entry: none does anything else meanwhile.
-//!
-//! Never here: what is kept; removal, which leaves a place empty.
+//! A full `Vec` copies itself into a larger allocation. With a million workers that is hundreds of megabytes, and since
+//! all replicas would copy at the same log entry, the whole cluster would stall.
 
 use std::ops::{Index, IndexMut};
 
-/// Items of a chunk: some megabytes of the largest rows, the most that is ever copied, while the first chunk grows.
-const CHUNK: usize = 4_096;
+/// The number of items in a chunk. A chunk of the largest rows takes a few megabytes, which bounds the copying while
+/// the first chunk grows.
+const CHUNK_LEN: usize = 4_096;
 
-/// Items in the order in which they were pushed.
+/// An append-only vector that stores its items in fixed-size chunks.
 #[derive(Debug, Clone)]
 pub(crate) struct Chunks<T> {
-    /// All but the last are full.
+    /// The chunks, of which all but the last are full.
     chunks: Vec<Vec<T>>,
 }
 
@@ -23,13 +22,13 @@ impl<T> Chunks<T> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        let full = self.chunks.len().saturating_sub(1) * CHUNK;
+        let full = self.chunks.len().saturating_sub(1) * CHUNK_LEN;
         full + self.chunks.last().map_or(0, Vec::len)
     }
 
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
-        self.chunks.get(at / CHUNK)?.get(at % CHUNK)
+        self.chunks.get(at / CHUNK_LEN)?.get(at % CHUNK_LEN)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
@@ -38,9 +37,9 @@ impl<T> Chunks<T> {
 
     pub(crate) fn push(&mut self, item: T) {
         match self.chunks.last_mut() {
-            Some(last) if last.len() < CHUNK => last.push(item),
+            Some(last) if last.len() < CHUNK_LEN => last.push(item),
             Some(_) => {
-                let mut next = Vec::with_capacity(CHUNK);
+                let mut next = Vec::with_capacity(CHUNK_LEN);
                 next.push(item);
                 self.chunks.push(next);
             }
@@ -53,13 +52,13 @@ impl<T> Index<usize> for Chunks<T> {
     type Output = T;
 
     fn index(&self, at: usize) -> &T {
-        &self.chunks[at / CHUNK][at % CHUNK]
+        &self.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
 }
 
 impl<T> IndexMut<usize> for Chunks<T> {
     fn index_mut(&mut self, at: usize) -> &mut T {
-        &mut self.chunks[at / CHUNK][at % CHUNK]
+        &mut self.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
 }
 
@@ -68,20 +67,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_stay_where_they_are_while_it_grows() {
+    fn growing_does_not_move_items() {
         let mut chunks = Chunks::new();
-        let count = 3 * CHUNK + 1;
+        let count = 3 * CHUNK_LEN + 1;
         let mut places = Vec::new();
         for item in 0..count {
             assert_eq!(chunks.len(), item);
             chunks.push(item);
-            if item >= CHUNK {
+            if item >= CHUNK_LEN {
                 places.push((item, &raw const chunks[item]));
             }
         }
         assert!(places.into_iter().all(|(item, place)| place == &raw const chunks[item]));
-        chunks[CHUNK] += count;
-        let expected = |item| if item == CHUNK { item + count } else { item };
+        chunks[CHUNK_LEN] += count;
+        let expected = |item| if item == CHUNK_LEN { item + count } else { item };
         assert!((0..count).all(|item| chunks[item] == expected(item)));
     }
 }

@@ -1,61 +1,67 @@
-//! Deadlines of workers' states and of remembered outcomes, by their slots.
+//! An index of deadlines, keyed by table slot, for worker states and recorded outcomes.
 //!
-//! Most are moved or removed long before they are due. So a deadline that is some seconds ahead is only noted, and is sorted in
-//! when it has stayed the same for some seconds.
+//! Most deadlines are moved or removed long before they are due. A deadline that is more than a few seconds away is
+//! therefore only queued at first, and enters the sorted index once it has stayed unchanged for a few seconds.
 //!
-//! Invariants
-//! * The order has every end that is less than [`YOUNG`] ahead.
-//! * An entry notes at most [`NOTED_MAX`]: those that still stand are ordered by a later one, which may be small.
+//! # Invariants
 //!
-//! Never here: what follows from an end.
+//! * The sorted index contains every deadline that is less than [`INDEX_DELAY`] away.
+//! * One log entry defers at most [`DEFERRED_PER_ENTRY_MAX`] deadlines, which bounds the work that it leaves for a later entry.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::limits;
 use crate::time::{LogTime, Millis};
 
-/// An end takes its place when it has stood so long; one that is less than twice as far ahead at once.
-const YOUNG: Millis = Millis::secs(5);
-/// Ends that one entry may only note, as many as a full frame of acquires and returns has. One that opens sessions has a thousand
-/// for each, and orders the others itself.
-const NOTED_MAX: usize = limits::FRAME_COMMANDS_MAX;
+/// How long a deadline must stay unchanged before it is indexed. Deadlines due within twice this time are indexed
+/// immediately.
+const INDEX_DELAY: Millis = Millis::secs(5);
+/// The most deadlines that one log entry may defer, which is enough for a full frame of acquires and returns. An entry
+/// that sets more, such as one that opens sessions, indexes the rest immediately.
+const DEFERRED_PER_ENTRY_MAX: usize = limits::FRAME_COMMANDS_MAX;
 
-/// An end that may not have its place yet.
+/// A deadline that is waiting to enter the sorted index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Young {
+struct DeferredDeadline {
     since: LogTime,
     end: LogTime,
     slot: u32,
 }
 
-/// Ends of things with these names.
+/// The deadlines of the rows in a table whose keys have type `K`.
 #[derive(Debug, Clone)]
-pub(crate) struct Ends<K> {
-    /// By slot; [`LogTime::MAX`] is none.
+pub(crate) struct DeadlineIndex<K> {
+    /// The deadline of each slot, or [`LogTime::MAX`] if it has none.
     ends: Vec<LogTime>,
-    /// Whether the order has it, by slot.
+    /// Whether each slot's deadline is in the sorted index.
     ordered: Vec<bool>,
     order: BTreeSet<(LogTime, K)>,
-    young: VecDeque<Young>,
-    /// How many this entry has noted.
-    noted: usize,
+    deferred: VecDeque<DeferredDeadline>,
+    /// The number of deadlines that the current log entry has deferred.
+    deferred_in_entry: usize,
 }
 
-impl<K: Ord> Ends<K> {
-    /// What a slot takes here, whether the thing in it has an end or not.
+impl<K: Ord> DeadlineIndex<K> {
+    /// The memory used per slot, whether or not it has a deadline.
     #[cfg(test)]
     pub(crate) const SLOT_BYTES: usize = size_of::<LogTime>() + size_of::<bool>();
 
     pub(crate) const fn new() -> Self {
-        Self { ends: Vec::new(), ordered: Vec::new(), order: BTreeSet::new(), young: VecDeque::new(), noted: 0 }
+        Self {
+            ends: Vec::new(),
+            ordered: Vec::new(),
+            order: BTreeSet::new(),
+            deferred: VecDeque::new(),
+            deferred_in_entry: 0,
+        }
     }
 
-    /// All at once, which is faster than one by one.
+    /// Builds the index from all deadlines at once, which is faster than inserting them one by one.
     pub(crate) fn of(all: impl Iterator<Item = (u32, K, LogTime)>) -> Self {
         let mut ends = Self::new();
         let mut order = Vec::new();
         for (slot, key, end) in all.filter(|(.., end)| *end < LogTime::MAX) {
-            let slot = ends.reach(slot);
+            let slot = ends.ensure_slot(slot);
             (ends.ends[slot], ends.ordered[slot]) = (end, true);
             order.push((end, key));
         }
@@ -63,7 +69,7 @@ impl<K: Ord> Ends<K> {
         ends
     }
 
-    fn reach(&mut self, slot: u32) -> usize {
+    fn ensure_slot(&mut self, slot: u32) -> usize {
         let slot = slot as usize;
         if self.ends.len() <= slot {
             self.ends.resize(slot + 1, LogTime::MAX);
@@ -72,14 +78,14 @@ impl<K: Ord> Ends<K> {
         slot
     }
 
-    /// When the thing in a slot is over.
+    /// Returns the deadline of a slot, or [`LogTime::MAX`] if it has none.
     pub(crate) fn get(&self, slot: u32) -> LogTime {
         self.ends.get(slot as usize).copied().unwrap_or(LogTime::MAX)
     }
 
-    /// The thing in a slot, which has this name, is over then.
+    /// Sets the deadline of a slot. `name` returns the key of the row in that slot.
     pub(crate) fn set(&mut self, slot: u32, name: impl Fn() -> K, end: LogTime, now: LogTime) {
-        let at = self.reach(slot);
+        let at = self.ensure_slot(slot);
         let before = std::mem::replace(&mut self.ends[at], end);
         if before == end {
             return;
@@ -90,55 +96,61 @@ impl<K: Ord> Ends<K> {
         if end == LogTime::MAX {
             return;
         }
-        if end > now + YOUNG + YOUNG && self.noted < NOTED_MAX {
-            self.noted += 1;
-            self.young.push_back(Young { since: now, end, slot });
+        if end > now + INDEX_DELAY + INDEX_DELAY && self.deferred_in_entry < DEFERRED_PER_ENTRY_MAX {
+            self.deferred_in_entry += 1;
+            self.deferred.push_back(DeferredDeadline { since: now, end, slot });
         } else {
             self.ordered[at] = self.order.insert((end, name()));
         }
     }
 
-    /// An entry begins, and log time may have gone on: ends that have stood long enough take their places.
-    pub(crate) fn age(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
-        self.noted = 0;
-        while let Some(young) = self.young.pop_front_if(|young| young.since + YOUNG <= now) {
-            let at = young.slot as usize;
-            // It may have got another meanwhile, or the same again.
-            if self.ends[at] == young.end
+    /// Indexes the deferred deadlines that have stayed unchanged for long enough. Must be called at the start of each
+    /// log entry.
+    pub(crate) fn index_deferred(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
+        self.deferred_in_entry = 0;
+        while let Some(deferred) = self.deferred.pop_front_if(|deferred| deferred.since + INDEX_DELAY <= now) {
+            let at = deferred.slot as usize;
+            // The slot may have a different deadline by now, or may have been given the same one twice.
+            if self.ends[at] == deferred.end
                 && !self.ordered[at]
-                && let Some(name) = name(young.slot)
+                && let Some(name) = name(deferred.slot)
             {
-                self.ordered[at] = self.order.insert((young.end, name));
+                self.ordered[at] = self.order.insert((deferred.end, name));
             }
         }
     }
 
-    /// The ends in their order, with all that are near.
+    /// Returns the indexed deadlines in order, which include all that are due soon.
     pub(crate) const fn order(&self) -> &BTreeSet<(LogTime, K)> {
         &self.order
     }
 
-    /// Whether nothing has an end, near or far.
+    /// Returns `true` if no slot has a deadline, whether indexed or deferred.
     pub(crate) fn is_empty(&self) -> bool {
-        let stands = |young: &Young| self.ends[young.slot as usize] == young.end;
-        self.order.is_empty() && !self.young.iter().rev().any(stands)
+        let is_current = |deferred: &DeferredDeadline| self.ends[deferred.slot as usize] == deferred.end;
+        self.order.is_empty() && !self.deferred.iter().rev().any(is_current)
     }
 
-    /// Whether the order has all that it must, and nothing else. O(all).
+    /// Checks that the sorted index contains exactly the deadlines that it should. Takes time linear in the number of
+    /// slots.
     pub(crate) fn check(&self, now: LogTime, name: impl Fn(u32) -> Option<K>) -> Result<(), String> {
-        let young: BTreeSet<_> = self.young.iter().map(|young| (young.slot, young.end)).collect();
+        let deferred: BTreeSet<_> = self.deferred.iter().map(|deferred| (deferred.slot, deferred.end)).collect();
         for ((slot, end), ordered) in (0..).zip(&self.ends).zip(&self.ordered) {
             let right = match name(slot).filter(|_| *end < LogTime::MAX) {
                 Some(name) if *ordered => self.order.contains(&(*end, name)),
-                Some(_) => *end > now + YOUNG && young.contains(&(slot, *end)),
+                Some(_) => *end > now + INDEX_DELAY && deferred.contains(&(slot, *end)),
                 None => !ordered && *end == LogTime::MAX,
             };
             if !right {
-                return Err(format!("slot {slot} ends at {end}, and has another place"));
+                return Err(format!("slot {slot} has the deadline {end} but is indexed incorrectly"));
             }
         }
         let ordered = self.ordered.iter().filter(|ordered| **ordered).count();
-        if ordered == self.order.len() { Ok(()) } else { Err("there are ends of nothing".into()) }
+        if ordered == self.order.len() {
+            Ok(())
+        } else {
+            Err("the index contains deadlines that belong to no slot".into())
+        }
     }
 }
 
@@ -147,25 +159,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_stands_takes_its_place() {
+    fn only_stable_deadlines_are_indexed() {
         let name = |slot: u32| move || format!("thing-{slot}");
         let named = |slot: u32| Some(name(slot)());
-        let mut ends = Ends::new();
+        let mut ends = DeadlineIndex::new();
         let (start, far) = (LogTime(1_000), LogTime(100_000));
         for slot in 0..4 {
             ends.set(slot, name(slot), far, start);
         }
         ends.set(4, name(4), LogTime(9_000), start);
-        let order = |ends: &Ends<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
+        let order =
+            |ends: &DeadlineIndex<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
         assert_eq!(order(&ends), ["thing-4"]);
         ends.set(4, name(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
         ends.set(0, name(0), LogTime::MAX, start);
         ends.set(1, name(1), LogTime(200_000), start);
         ends.set(1, name(1), far, start);
-        ends.age(start + YOUNG, named);
+        ends.index_deferred(start + INDEX_DELAY, named);
         assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
-        ends.check(start + YOUNG, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
+        ends.check(start + INDEX_DELAY, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
         ends.set(2, name(2), LogTime::MAX, start);
         assert_eq!(order(&ends), ["thing-1", "thing-3"]);
         assert!(ends.check(start, named).is_ok(), "what has no end needs no place");
@@ -174,17 +187,25 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_leaves_a_bounded_number_to_order_to_a_later_one() {
-        let (most, far) = (NOTED_MAX as u32, LogTime(100_000));
-        let mut ends = Ends::new();
-        let enter = |ends: &mut Ends<u32>, slots: std::ops::Range<u32>, now: LogTime| {
-            ends.age(now, Some);
+    fn entry_defers_a_bounded_number_of_deadlines() {
+        let (most, far) = (DEFERRED_PER_ENTRY_MAX as u32, LogTime(100_000));
+        let mut ends = DeadlineIndex::new();
+        let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
+            ends.index_deferred(now, Some);
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
             ends.order().len()
         };
-        assert_eq!(enter(&mut ends, 0..3 * most, LogTime(0)), 2 * NOTED_MAX, "it orders the others itself");
-        assert_eq!(enter(&mut ends, 3 * most..4 * most, LogTime(1)), 2 * NOTED_MAX, "each may leave as many");
-        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + YOUNG), 3 * NOTED_MAX);
-        ends.check(LogTime(0) + YOUNG, Some).unwrap();
+        assert_eq!(
+            enter(&mut ends, 0..3 * most, LogTime(0)),
+            2 * DEFERRED_PER_ENTRY_MAX,
+            "it orders the others itself"
+        );
+        assert_eq!(
+            enter(&mut ends, 3 * most..4 * most, LogTime(1)),
+            2 * DEFERRED_PER_ENTRY_MAX,
+            "each may leave as many"
+        );
+        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * DEFERRED_PER_ENTRY_MAX);
+        ends.check(LogTime(0) + INDEX_DELAY, Some).unwrap();
     }
 }

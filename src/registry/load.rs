@@ -1,16 +1,17 @@
-//! Loading a state from the rows of its durable copy.
+//! Loads a state from the rows in durable storage.
 //!
-//! Hot rows are decoded into their tables, cold rows are hardly more than hashed; then the indexes are computed anew. The digest
-//! is that of the bytes that were read, so damage to any of them shows in it.
+//! Hot rows are decoded into their in-memory tables, while cold rows contribute little more than their hashes. The
+//! indexes are then rebuilt. The digest is computed from the bytes that were read, so it reveals any corruption.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * Loading the rows of a state gives a state with the same digest.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::changes::Changes;
-use crate::ends::Ends;
+use crate::ends::DeadlineIndex;
 use crate::failure_policy::Culprit;
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, SessionId, WaiterId, WorkerId};
 use crate::index::{Index, IndexKeys, deadline};
@@ -24,32 +25,33 @@ use crate::worker::Worker;
 /// A row's key and value.
 type Row<'a> = (&'a [u8], &'a [u8]);
 
-/// A state that is being loaded, row by row.
+/// Builds a state incrementally from stored rows.
 #[derive(Debug, Default)]
 pub struct StateLoader {
     state: State,
 }
 
 impl StateLoader {
-    /// Takes in a row. They must come in the order of their keys, each once.
+    /// Loads one row. Rows must be supplied in key order, each exactly once.
     ///
     /// # Errors
-    /// What is wrong with the row. A run that does not follow its return is refused; else the order decides nothing.
+    /// Returns an error if the row is malformed or belongs to an unknown table. The only ordering error detected is a
+    /// run that does not follow its return.
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let tag = *key.first().ok_or(LoadError::UnknownTable(None))?;
-        let taken = match self.state.cold.load(key, value, &self.state.workers) {
-            Some(taken) => taken.map(|()| 0),
-            None => self.hot(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
+        let loaded_row = match self.state.cold.load(key, value, &self.state.workers) {
+            Some(loaded_row) => loaded_row.map(|()| 0),
+            None => self.load_hot_row(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
         };
-        let moved = taken.map_err(|error| LoadError::Malformed { table: tag, error })?;
-        self.state.sum = self.state.sum.wrapping_add(moved);
+        let digest_delta = loaded_row.map_err(|error| LoadError::Malformed { table: tag, error })?;
+        self.state.sum = self.state.sum.wrapping_add(digest_delta);
         Ok(())
     }
 
-    /// The state, once every row of every table was taken in.
+    /// Finishes loading and returns the state. All rows of all tables must have been supplied.
     ///
     /// # Errors
-    /// Where the rows are not those of one state, or those of a later release's.
+    /// Returns an error if the rows are inconsistent or were written by a later release.
     pub fn done(self) -> Result<State, LoadError> {
         let mut state = self.state;
         state.loaded().map_err(LoadError::Inconsistent)?;
@@ -63,8 +65,9 @@ impl StateLoader {
         Ok(state)
     }
 
-    /// A row of a hot table, and how it moves the digest; `None` where there is no such table.
-    fn hot(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
+    /// Loads a row of an in-memory table and returns its contribution to the digest. Returns `None` if the table is
+    /// unknown.
+    fn load_hot_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
         let (row, mut parts) = ((key, value), KeyParts(&key[1..]));
         let is = |table: Tag| tag == table as u8;
@@ -128,12 +131,12 @@ impl StateLoader {
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
-    /// Workers share the names of their pools and agents, whose rows come before theirs, and each has its own once: else a loaded
-    /// state would take a quarter more.
+    /// Loads a worker, sharing the strings of its own name, its pool and its agent, whose rows are loaded earlier.
+    /// Without sharing, a loaded state would use a quarter more memory.
     fn worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {
-            return Err(RowError("key is not the worker's".into()));
+            return Err(RowError("the key does not match the worker's ID".into()));
         }
         if let Some(pool) = self.state.pools.known(&worker.id.pool) {
             worker.id.pool = pool.clone();
@@ -149,10 +152,10 @@ impl StateLoader {
 }
 
 impl State {
-    /// The state of these rows: every row of every table of the durable copy, each once, in the order of their keys.
+    /// Loads a state from all rows in durable storage, which must be supplied in key order, each exactly once.
     ///
     /// # Errors
-    /// As [`StateLoader::row`] and [`StateLoader::done`].
+    /// Returns the errors of [`StateLoader::row`] and [`StateLoader::done`].
     pub fn load(rows: impl Iterator<Item = (Box<[u8]>, Box<[u8]>)>) -> Result<Self, LoadError> {
         let mut loading = StateLoader::default();
         for (key, value) in rows {
@@ -161,17 +164,17 @@ impl State {
         loading.done()
     }
 
-    /// Orders the tables that were taken in.
+    /// Sorts the loaded tables and builds their lookup structures.
     fn loaded(&mut self) -> Result<(), String> {
         each_table!(self, loaded());
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
-        self.deadlines = Ends::of(self.workers.iter_slots().filter_map(end));
+        self.deadlines = DeadlineIndex::of(self.workers.iter_slots().filter_map(end));
         self.cold.loaded();
         let clients = &self.clients;
         self.outcomes.loaded(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })
     }
 
-    /// The indexes of the tables, built anew.
+    /// Rebuilds the indexes from the tables.
     pub(crate) fn build_index(&self) -> Result<Index, String> {
         let mut index = Index::default();
         for (id, pool) in self.pools.iter() {
@@ -189,7 +192,8 @@ impl State {
             }
         }
         for ((pool, number), labels) in self.classes.iter() {
-            let pool = index.pools.get_mut(pool).ok_or_else(|| format!("class {number} of no pool {pool}"))?;
+            let pool =
+                index.pools.get_mut(pool).ok_or_else(|| format!("class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
         for (id, agent) in self.agents.iter() {
@@ -199,7 +203,7 @@ impl State {
         }
         index.fill(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
-            let worker = self.workers.get(id).ok_or_else(|| format!("caches of no worker {id}"))?;
+            let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;
             if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
@@ -210,16 +214,16 @@ impl State {
         }
         for (id, waiter) in self.waiters.iter() {
             if !index.pools.contains_key(&waiter.pool) {
-                return Err(format!("waiter {id} of no pool {}", waiter.pool));
+                return Err(format!("waiter {id} belongs to unknown pool {}", waiter.pool));
             }
-            index.add_waiter(waiter, self.count_of(*id));
+            index.add_waiter(waiter, self.requested_count(*id));
         }
         for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.spec.placement.sharing.is_set()) {
             index.shares.insert(id.clone(), self.build_share(id, &index.pools[id], &pool.spec.placement.sharing));
         }
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {
-                return Err(format!("job key {} of no pool {}", id.1, id.0));
+                return Err(format!("job key {} belongs to unknown pool {}", id.1, id.0));
             }
             index.add_job_key(id, row);
         }
@@ -229,13 +233,13 @@ impl State {
         Ok(index)
     }
 
-    /// The sum of all rows' hashes, computed anew.
-    pub(crate) fn sum_anew(&self) -> u128 {
+    /// Recomputes the sum of all row hashes from scratch.
+    pub(crate) fn recompute_sum(&self) -> u128 {
         let others = [self.outcomes.sum(), self.cold.sum(&self.workers)];
         each_table!(self, sum()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }
 
-    /// The agent of a live session.
+    /// Returns the agent of a live session.
     pub(crate) fn agent_of(&self, session: SessionId) -> Option<&AgentId> {
         self.index.sessions.get(&session)
     }

@@ -1,12 +1,14 @@
-//! Acquire, wait, cancel.
+//! Applies the commands that acquire workers, and that cancel or expire waiting acquires.
 //!
-//! An acquire gets a free worker at once, else it waits. A worker that looks idle is not free for it if it is Ready and not
-//! Available (under a cordon), if its labels or its name do not fit, if a limit holds the job back, or if earlier acquires have not
-//! had their turn: one that wants several workers gets them all at once, and until then those that fit are kept for it.
+//! An acquire gets a free worker immediately or joins a queue. A worker that looks idle may still be unavailable: it
+//! may be cordoned (Ready rather than Available), its labels or name may not match, a limit may hold the job back, or
+//! an earlier acquire may be ahead. An acquire for several workers gets them all at once, and matching workers are
+//! reserved for it until then.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * An acquire queues behind the grants that are pending in its pool.
-//! * A waiter ends exactly once, and its request's outcome says how.
+//! * A waiter ends exactly once, and the outcome of its request records how.
 
 use std::sync::Arc;
 
@@ -29,7 +31,7 @@ use super::entry::Entry;
 use super::grants::Holder;
 use super::leases::LeaseEnding;
 
-/// How a waiter ends without a grant.
+/// The reason why a waiter ends without a grant.
 pub(super) enum WaiterEnding {
     Cancelled,
     Dropped,
@@ -39,25 +41,26 @@ pub(super) enum WaiterEnding {
 }
 
 impl Entry<'_> {
-    /// One worker, or with `several` so many at once or none.
+    /// Acquires one worker or, if `several` is set, that many workers atomically. Queues the request if it cannot be
+    /// granted yet.
     pub(super) fn acquire(
         &mut self,
         acquire: &AcquireWorker,
         several: Option<u32>,
         mark: Option<&RequestMark>,
     ) -> Result<Outcome, Refusal> {
-        self.judge_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
+        self.require_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
         let pool = self.pool(&acquire.pool)?;
-        judge(acquire, self.state.feature_level())?;
-        several.map_or(Ok(()), |count| judge_count(acquire, count))?;
+        validate_acquire(acquire, self.state.feature_level())?;
+        several.map_or(Ok(()), |count| validate_count(acquire, count))?;
         let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
-        self.judge_job_key(&acquire.pool, &acquire.job_labels)?;
+        self.check_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.place(acquire, &spec);
         let held_back = self.held_back(acquire, count, place)?;
-        let asker = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
-        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, asker, &spec) };
+        let requester = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
+        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, requester, &spec) };
         if let Some(workers) = free {
-            // The answer to a request with many leases is kept for a time, not until they are renewed.
+            // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {
                 let epoch = self.grant(worker, holder(acquire, &spec, mark));
@@ -70,17 +73,17 @@ impl Entry<'_> {
         }
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
-        self.judge_queue(acquire, &key)?;
+        self.check_can_queue(acquire, &key)?;
         Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
     }
 
-    /// The place of an acquire that comes now: behind all that have the same rank.
+    /// Returns the queue position of an acquire that arrives now, which is behind all waiters of the same rank.
     fn place(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
     }
 
-    /// Refuses what may not wait.
-    fn judge_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
+    /// Refuses an acquire that does not want to wait, or that would exceed the pool's queue limits.
+    fn check_can_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
         let pool = acquire.pool.clone();
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
         if acquire.wait == Millis(0) {
@@ -98,7 +101,7 @@ impl Entry<'_> {
     }
 
     fn queue(&mut self, acquire: &AcquireWorker, (rank, _): Place, (key, count): QueueKey, holder: Holder) -> Outcome {
-        let waiter = WaiterId(self.state.draw().0);
+        let waiter = WaiterId(self.state.issue_token().0);
         let expires_at = self.now() + acquire.wait;
         let request = holder.request.clone();
         let row = Waiter {
@@ -121,7 +124,7 @@ impl Entry<'_> {
         Outcome::Queued { waiter, expires_at }
     }
 
-    /// Ends a waiter without a grant.
+    /// Ends a waiter without granting it a worker.
     pub(super) fn end_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
         let waiter = self.state.remove_waiter(id);
         let (end, record) = match ending {
@@ -138,13 +141,13 @@ impl Entry<'_> {
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
-    /// The same, and others get what was kept for it.
+    /// Ends a waiter like `end_waiter`, and offers the workers reserved for it to other waiters.
     fn release_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
-        let kept = self.state.waiters.get(&id).filter(|_| self.state.count_of(id) > 1);
+        let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_count(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());
         self.end_waiter(id, ending);
         if let Some(pool) = pool {
-            self.release_kept(&pool);
+            self.release_reserved(&pool);
         }
     }
 
@@ -162,18 +165,18 @@ impl Entry<'_> {
 
     pub(super) fn expire_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         let waiter = self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
-        self.judge_due(waiter.expires_at)?;
+        self.check_due(waiter.expires_at)?;
         self.release_waiter(id, WaiterEnding::Expired);
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
     pub(super) fn cancel_acquire(&mut self, request: &RequestId, not_after: LogTime) -> Result<Outcome, Refusal> {
-        self.judge_window(request, not_after)?;
+        self.check_request_window(request, not_after)?;
         let row = self.state.outcome(request).filter(|row| row.lives_until >= self.now());
         let was = match row.map(|row| row.record.clone()) {
-            None if self.answered(request) || not_after < self.now() => PriorState::Over,
+            None if self.is_acknowledged(request) || not_after < self.now() => PriorState::Over,
             None => {
-                self.judge_room(request, 0)?;
+                self.check_outcome_capacity(request, 0)?;
                 let lives_until = not_after.max(self.now() + limits::REQUEST_LINGER);
                 let (record, revision) = (Record::Cancelled, self.moment.revision);
                 let row = OutcomeRow { identity: None, not_after, lives_until, record, revision };
@@ -202,7 +205,7 @@ impl Entry<'_> {
         Ok(Outcome::AcquireCancelled { was })
     }
 
-    /// Ends the leases of an acquire of several workers that were never renewed.
+    /// Cancels a granted multi-worker acquire by ending those of its leases that were never renewed.
     fn cancel_all(&mut self, request: &RequestId, leases: Vec<(WorkerId, Token)>) -> PriorState {
         let (mut held, mut unclaimed) = (None, None);
         for (worker, epoch) in leases {
@@ -223,7 +226,7 @@ impl Entry<'_> {
     }
 }
 
-/// Who asks, with a worker that is to be granted at once.
+/// Builds the lease holder for an acquire, assuming that it is granted immediately.
 fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) -> Holder {
     Holder {
         job: acquire.job.clone(),
@@ -236,8 +239,8 @@ fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) 
     }
 }
 
-/// Refuses a number of workers that makes no sense.
-fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
+/// Validates the worker count of a multi-worker acquire.
+fn validate_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     if !(2..=limits::COUNT_MAX).contains(&count) {
         violations.add("count", format!("must be between 2 and {}", limits::COUNT_MAX));
@@ -248,14 +251,14 @@ fn judge_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     violations.refuse()
 }
 
-/// Refuses an acquire whose fields break their bounds.
-fn judge(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
+/// Validates the fields of an acquire.
+fn validate_acquire(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);
     let name = acquire.name.as_ref().map_or(0, |name| name.len());
     violations.at_most("name", name, limits::NAME_BYTES_MAX);
     violations.at_most("holder", acquire.holder.len(), limits::ID_BYTES_MAX);
-    // A replica adds the team to as many as a caller may give.
+    // Allow one extra label, because the replica adds the team label to those that the caller sets.
     let labels = limits::LABELS_MAX + usize::from(level >= limits::CACHES_LEVEL);
     violations.at_most("job_labels", acquire.job_labels.len(), labels);
     violations.at_most("selector", acquire.selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);

@@ -1,8 +1,9 @@
-//! Admission: Ready → Available, and what takes a worker out of the offer again.
+//! Moves workers from Ready to Available, and withdraws them again for cordons and idle checks.
 //!
-//! Invariants
-//! * A cordoned worker is never offered; a stale receipt is never admitted.
-//! * A worker that is offered serves the first waiter that it fits, in the same entry.
+//! # Invariants
+//!
+//! * A cordoned worker is never offered, and a worker with a stale receipt is never admitted.
+//! * A newly offered worker is granted to the first matching waiter in the same log entry.
 
 use crate::id::{Token, WorkerId};
 use crate::outcome::Outcome;
@@ -16,7 +17,7 @@ use super::entry::{Entry, StepDetail};
 
 impl Entry<'_> {
     pub(super) fn admit(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Ready { cleaned_at } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
@@ -27,17 +28,18 @@ impl Entry<'_> {
         if self.now().since(cleaned_at) > self.spec(id).ready_max_age {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());
         } else {
-            self.offer_if_open(id);
+            self.offer_unless_cordoned(id);
         }
         Ok(self.moved(id))
     }
 
-    /// Admits a Ready worker whose receipt is fresh, unless a cordon rests it, and lends it to a waiter that it fits.
-    pub(super) fn offer_if_open(&mut self, id: &WorkerId) {
+    /// Makes a Ready worker Available unless it is cordoned, and grants it to a matching waiter. The worker's receipt
+    /// must be fresh.
+    pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
         if worker.cordon.is_some() {
-            self.release_in_vain(id);
+            self.release_unsatisfiable(id);
             return;
         }
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
@@ -47,19 +49,19 @@ impl Entry<'_> {
             Policy::LeastUsed => worker.uses,
         };
         let offer = Offer { policy_changes: pool.policy_changes, rank };
-        let idle_check_at = pool.spec.idle_check.map(|after| spread(id, self.now(), after.0));
+        let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check(id, self.now(), after.0));
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
         self.step(id, Step::Admit, to, StepDetail::default());
         self.serve_waiter(id);
     }
 
     pub(super) fn begin_idle_check(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Available { idle_check_at, .. } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
-        self.judge_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
+        self.check_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         if index.idle_room() == 0 {
             return Err(Refusal::NothingOwed);
@@ -68,7 +70,7 @@ impl Entry<'_> {
         Ok(self.moved(id))
     }
 
-    /// Takes an Available worker out of the offer; its receipt keeps its age.
+    /// Moves an Available worker back to Ready, keeping the time of its last cleaning.
     pub(super) fn withhold(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if let WorkerState::Available { cleaned_at, .. } = worker.state {
@@ -77,11 +79,11 @@ impl Entry<'_> {
     }
 }
 
-/// When an idle check is due: up to a quarter later than the setting says, by a hash of the id, so that a pool that was
-/// filled at once is not checked at once.
-fn spread(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
+/// Returns the time of a worker's next idle check. A hash of the worker's name adds up to 25% of jitter, so that
+/// workers that joined together are not all checked at once.
+fn next_idle_check(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
     let hash = blake3::hash(id.name.as_bytes());
     let (first, _) = hash.as_bytes().split_first_chunk::<8>().expect("a hash has 32 bytes");
-    let later = u64::from_le_bytes(*first) % (after / 4 + 1);
-    LogTime(now.0.saturating_add(after).saturating_add(later))
+    let jitter = u64::from_le_bytes(*first) % (after / 4 + 1);
+    LogTime(now.0.saturating_add(after).saturating_add(jitter))
 }

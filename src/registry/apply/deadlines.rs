@@ -1,12 +1,15 @@
-//! What the clock demands of workers at rest: retry, give up, remove; and the agent's word that it knows of a retirement.
+//! Applies the timed commands that retry, give up on and remove out-of-service workers, and records an agent's
+//! acknowledgment of a retirement.
 //!
-//! A retired worker's row is kept until its agent has acknowledged the retirement: else the agent would register the worker
-//! again. An agent that is away may never do so. While no session serves the worker its row is therefore kept for
-//! `retention.lost` and then removed. If the agent comes back later still, the worker joins as a new one: it is cleaned first,
-//! and has higher tokens.
+//! A retired worker's row is kept until its agent acknowledges the retirement, since the agent would otherwise register
+//! the worker again. A disconnected agent may never do so, so a row without a session is removed after
+//! `retention.lost`. If the agent returns later than that, the worker joins as a new one: it is cleaned first and gets
+//! higher tokens.
 //!
-//! Invariants
-//! * Each checks its deadline against log time and the grace again: `due` only proposes.
+//! # Invariants
+//!
+//! * Each command checks its deadline against log time and the grace period again, because `due` only proposes
+//!   commands.
 
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
@@ -21,7 +24,7 @@ use super::entry::{Entry, StepDetail};
 
 impl Entry<'_> {
     pub(super) fn retry_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let WorkerState::Maintenance(maintenance) = &worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
@@ -32,20 +35,20 @@ impl Entry<'_> {
         let suspended = self.state.waits_for_suspended_probe(worker);
         let brought_forward = self.state.delayed_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
         if !suspended && !brought_forward {
-            self.judge_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
+            self.check_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
-        let counts = u16::from(maintenance.reason != MaintenanceReason::Held);
+        let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
         let is_free = self.is_retry_free(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
             if suspended {
                 worker.reset_retries();
             } else if is_free {
-                // The failure may have been counted as a flap before it was known to be shared.
+                // The failure may have been counted as a flap before it was known to be part of a pool outage.
                 let failed_at = worker.entered.at;
                 worker.edit_rare(|rare| rare.failures.outages.forget_at(failed_at));
             } else {
-                worker.retries = worker.retries.saturating_add(counts);
+                worker.retries = worker.retries.saturating_add(retry_increment);
             }
             if ends_quarantine {
                 worker.clear_failed_jobs();
@@ -56,7 +59,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn give_up_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, token)?;
         let at = match &worker.state {
             WorkerState::Lost { give_up_at } => *give_up_at,
@@ -69,7 +72,7 @@ impl Entry<'_> {
                 return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
             }
         };
-        self.judge_due(at)?;
+        self.check_due(at)?;
         let to = self.retired(id, RetiredReason::Lost);
         let retired = Some(RetiredReason::Lost);
         self.step(id, Step::GiveUp, to, StepDetail { retired, ..StepDetail::default() });
@@ -82,13 +85,13 @@ impl Entry<'_> {
         if worker.state.kind() != StateKind::Retired {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
-        self.judge_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
-        self.drop_row(id);
+        self.check_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
+        self.remove_retired_worker(id);
         Ok(Outcome::WorkerRemoved { worker: id.clone() })
     }
 
     pub(super) fn acknowledge_retired(&mut self, id: &WorkerId, session: SessionId) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let agent = self.state.agent_of(session);
         if agent != Some(&worker.agent) {
@@ -98,14 +101,14 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
         if !acknowledged {
-            let heard = self.now() + self.spec(id).retention.retired;
+            let retention_end = self.now() + self.spec(id).retention.retired;
             self.state.change_worker(id, |worker| {
                 if let WorkerState::Retired { acknowledged, remove_at, .. } = &mut worker.state {
                     *acknowledged = true;
-                    *remove_at = heard.min(*remove_at);
+                    *remove_at = retention_end.min(*remove_at);
                 }
             });
-            self.note_worker(id, Note::RetiredAcknowledged);
+            self.emit_worker_note(id, Note::RetiredAcknowledged);
         }
         Ok(Outcome::RetiredAcknowledged { worker: id.clone() })
     }

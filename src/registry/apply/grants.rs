@@ -1,15 +1,17 @@
-//! Grants: who gets which worker.
+//! Chooses workers for acquires and grants them.
 //!
-//! The choice is made here, from the order of the free workers of each class that fits, and never by looking through
-//! workers or waiters. A freed worker asks only the heads of the queues that its class fits. Shared pools have another order of
-//! waiters: see `turns.rs`.
+//! The choice uses the ordered set of free workers in each matching label class, and never scans all workers or
+//! waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
+//! waiters differently; see `turns.rs`.
 //!
-//! An acquire of several workers reserves matching ones while it is first in the queue. They are released when it ends, or when
-//! the pool cannot fill it: fewer than it wants are free, in use or being cleaned.
+//! An acquire for several workers reserves matching workers while it is first in the queue. The reservations are
+//! released when the acquire ends, or when the pool cannot satisfy it because too few workers are free, leased or being
+//! cleaned.
 //!
-//! Invariants
-//! * At most [`GRANTS_PER_ENTRY_MAX`](crate::limits::GRANTS_PER_ENTRY_MAX) workers are granted to waiters per entry; the rest
-//!   is pending in the pool, and new acquires queue behind it.
+//! # Invariants
+//!
+//! * One log entry grants at most [`GRANTS_PER_ENTRY_MAX`](crate::limits::GRANTS_PER_ENTRY_MAX) workers to waiters. The
+//!   remaining grants are marked as pending in the pool, and new acquires queue behind them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,10 +37,10 @@ use crate::worker::{Offer, StateKind, Step, WorkerState};
 use super::acquire::WaiterEnding;
 use super::entry::{Entry, StepDetail};
 
-/// Whether who asks makes way, and its place.
-type Asker = (bool, Place);
+/// Whether the requesting job is preemptible, and its position in the queue.
+type Requester = (bool, Place);
 
-/// Who gets a worker, and how.
+/// The job and client to which a worker is granted, with the terms of the lease.
 pub(super) struct Holder {
     pub(super) job: JobId,
     pub(super) job_labels: Arc<Labels>,
@@ -46,44 +48,47 @@ pub(super) struct Holder {
     pub(super) secret: SecretHash,
     pub(super) ttl: Millis,
     pub(super) request: Option<RequestId>,
-    /// It answers the caller itself; a waiter's grant must be claimed first.
+    /// Whether the grant is the direct response to the acquire. A grant to a waiter must be claimed by a renewal
+    /// instead.
     pub(super) immediate: bool,
 }
 
 impl Entry<'_> {
-    /// The free workers that fit and go first, for an acquire at this place; none where there are fewer than it wants.
+    /// Picks the best `count` free workers that match an acquire at this queue position. Returns `None` if there are
+    /// too few.
     pub(super) fn choose(
         &mut self,
         acquire: &AcquireWorker,
         count: u32,
-        place: Asker,
+        place: Requester,
         spec: &PoolSpec,
     ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
         if let Some(name) = name {
-            let id = self.state.shared_name(&WorkerId { pool: pool.clone(), name: name.clone() });
+            let id = self.state.intern_worker_id(&WorkerId { pool: pool.clone(), name: name.clone() });
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         if let Some(cache) = CacheId::of(spec, &acquire.job_labels).filter(|_| count == 1) {
-            let warm = self.state.warm_for(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
+            let warm =
+                self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
-                return Some(vec![self.state.shared_name(&id)]);
+                return Some(vec![self.state.intern_worker_id(&id)]);
             }
         }
         let classes = self.state.fitting(pool, selector);
         self.state.free_in(pool, classes.iter(), place, count as usize)
     }
 
-    /// Available → Busy.
+    /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
     pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
-        self.state.workers.turn_to(id);
+        self.state.workers.focus(id);
         let spec = self.spec(id);
         let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
-        let epoch = self.state.draw();
+        let epoch = self.state.issue_token();
         let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
-        let first = if holder.immediate { ttl } else { bounds::CLAIM };
+        let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let (served, probation) = (worker.uses > 0, worker.failures().probation > 0);
+        let (is_reused, probation) = (worker.uses > 0, worker.failures().probation > 0);
         let lease = Lease {
             epoch,
             job: holder.job.clone(),
@@ -92,7 +97,7 @@ impl Entry<'_> {
             secret: holder.secret,
             request: holder.request,
             granted: self.moment,
-            deadline: ends_by.min(self.now() + first),
+            deadline: ends_by.min(self.now() + first_ttl),
             ttl,
             ends_by,
             claimed: holder.immediate,
@@ -102,8 +107,8 @@ impl Entry<'_> {
         };
         let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
         statistics.leases += 1;
-        statistics.leases_reused += u64::from(served);
-        let because = cache.filter(|cache| self.state.has_had(id, *cache)).map(|_| WARM.into());
+        statistics.leases_reused += u64::from(is_reused);
+        let because = cache.filter(|cache| self.state.has_cache(id, *cache)).map(|_| WARM.into());
         let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), because, ..StepDetail::default() };
         self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
         if let Some(cache) = cache {
@@ -112,18 +117,18 @@ impl Entry<'_> {
         epoch
     }
 
-    /// Lends a worker that has become Available to the first waiter that it fits. One that wants several has it kept until
-    /// there are enough.
+    /// Grants a newly Available worker to the first matching waiter. If that waiter wants several workers, the worker
+    /// stays reserved until there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
         if self.state.index.shares.contains_key(&id.pool) {
             return self.serve_in_turn(id);
         }
-        while let Some(place) = self.first_for(id) {
-            let count = self.state.count_of(place.1);
+        while let Some(place) = self.first_waiter_for(id) {
+            let count = self.state.requested_count(place.1);
             if count > 1 {
                 let waiter = self.state.waiters.get(&place.1).expect("queues list only waiters that exist");
                 if self.state.free_for(&id.pool, &(waiter.key.clone(), count), place).is_some() {
-                    // Once it has its workers, others may have what else was kept for it.
+                    // Once this waiter has its workers, any surplus reservations can go to other waiters.
                     self.serve_pool(&id.pool);
                 }
                 return;
@@ -138,8 +143,8 @@ impl Entry<'_> {
         }
     }
 
-    /// The first of the waiters that a worker fits.
-    fn first_for(&self, id: &WorkerId) -> Option<Place> {
+    /// Returns the queue position of the first waiter that matches the worker.
+    fn first_waiter_for(&self, id: &WorkerId) -> Option<Place> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         if index.waiting == 0 {
@@ -152,8 +157,8 @@ impl Entry<'_> {
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
-    /// Grants a waiter as many workers as it wants. False: its job's key has been blocked meanwhile, and it ends without; that
-    /// counts among the entry's grants, so that its work stays bounded.
+    /// Grants `workers` to a waiter. Returns `false` if the waiter was ended instead because its job key has been
+    /// blocked. Both cases count against the entry's grant budget, which keeps the work per entry bounded.
     pub(super) fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId, turn: Option<Turn>) -> bool {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
@@ -162,7 +167,7 @@ impl Entry<'_> {
             self.end_waiter(waiter, WaiterEnding::KeyBlocked(Box::new(refusal)));
             return false;
         }
-        let count = self.state.count_of(waiter);
+        let count = self.state.requested_count(waiter);
         let waiter = self.state.remove_waiter(waiter);
         let several = workers.len() > 1;
         let mut leases = Vec::with_capacity(workers.len());
@@ -188,24 +193,26 @@ impl Entry<'_> {
         }
         let waited = self.now().since(waiter.queued_at);
         let end = match turn {
-            Some(turn) => WaiterEnd::Served { worker, epoch, grounds: Box::new(self.served(&waiter, count, turn)) },
+            Some(turn) => {
+                WaiterEnd::Served { worker, epoch, grounds: Box::new(self.record_turn(&waiter, count, turn)) }
+            }
             None => WaiterEnd::Granted { worker, epoch },
         };
         self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: waiter.id, request: waiter.request, end, waited });
         true
     }
 
-    /// An acquire of several workers waits no more: what was kept for it goes to the others.
-    pub(super) fn release_kept(&mut self, pool: &PoolId) {
-        if self.state.has_kept(pool) {
+    /// Offers reserved workers to other waiters after a multi-worker acquire has stopped waiting.
+    pub(super) fn release_reserved(&mut self, pool: &PoolId) {
+        if self.state.has_reserved_workers(pool) {
             self.serve_pool(pool);
         }
     }
 
-    /// A worker is out of use. An acquire that wants one more than are left keeps none any longer: they go to the others in the
-    /// next entry, since this one may take further workers out of use.
-    pub(super) fn release_in_vain(&mut self, id: &WorkerId) {
-        if self.state.counts.len() == 0 || !self.state.has_kept(&id.pool) {
+    /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because this worker left
+    /// service. The workers are granted in the next entry, since this entry may take more workers out of service.
+    pub(super) fn release_unsatisfiable(&mut self, id: &WorkerId) {
+        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(&id.pool) {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -216,9 +223,10 @@ impl Entry<'_> {
         }
     }
 
-    /// The same where a worker of the pool has other labels, and so may fit fewer acquires.
-    pub(super) fn release_unfit(&mut self, pool: &PoolId) {
-        if self.state.counts.len() == 0 || !self.state.has_kept(pool) {
+    /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because a worker's labels
+    /// changed.
+    pub(super) fn release_after_relabel(&mut self, pool: &PoolId) {
+        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(pool) {
             return;
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
@@ -227,7 +235,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Grants what an earlier entry could not.
+    /// Makes the pending grants that did not fit into an earlier entry.
     pub(super) fn grant_owed(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         if !self.pool(pool)?.grants_pending {
             return Err(Refusal::NothingOwed);
@@ -236,7 +244,8 @@ impl Entry<'_> {
         Ok(Outcome::GrantsMade { granted, more })
     }
 
-    /// Grants the waiters of a pool what is free, in their order: how many, and whether this entry could not grant all.
+    /// Grants a pool's free workers to its waiters in order. Returns the number of waiters served, and whether grants
+    /// remain pending.
     pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let is_shared = self.state.index.shares.contains_key(pool);
         let (granted, more) = if is_shared { self.serve_all_in_turn(pool) } else { self.serve_by_place(pool) };
@@ -268,45 +277,47 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// How many workers a waiter wants.
-    pub(crate) fn count_of(&self, waiter: WaiterId) -> u32 {
+    /// Returns the number of workers that a waiter wants.
+    pub(crate) fn requested_count(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
     }
 
-    /// Whether workers are free in a pool in which somebody waits. Then they fit nobody who waits, or are kept.
-    pub(super) fn has_kept(&self, pool: &PoolId) -> bool {
+    /// Returns `true` if the pool has both free workers and waiters, which means that the workers are reserved or match
+    /// no waiter.
+    pub(super) fn has_reserved_workers(&self, pool: &PoolId) -> bool {
         let index = self.index.pools.get(pool);
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
-    /// Whether who has this place goes first to the free workers of a class. A waiter is before it only where that, or one
-    /// before that, wants several workers and has not enough yet.
-    fn goes_first(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Asker) -> bool {
+    /// Returns `true` if the requester has priority for the free workers of `class`. Free workers can only have an
+    /// earlier waiter if some multi-worker acquire is still collecting workers.
+    fn has_priority(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Requester) -> bool {
         if self.counts.len() == 0 {
             return true;
         }
-        // The first that is found will do: who asks now is behind most who wait.
+        // Stop at the first earlier waiter, since a new acquire is usually behind most waiters.
         let mut keys = index.classes.get(&class).into_iter().flat_map(|class| &class.wait_keys);
         let Some(share) = self.index.shares.get(pool) else {
             return keys.all(|key| index.first_in_turn(key).is_none_or(|first| first >= place));
         };
-        // It queues behind them, and is served in the same entry if its turn is earlier.
+        // In a shared pool the acquire queues behind any eligible waiter, and is served in the same entry if its turn
+        // comes first.
         keys.all(|key| !(share.is_open(index, key, false) || (makes_way && share.is_open(index, key, true))))
     }
 
-    /// Whether one worker is free, fits, and is kept for nobody who goes first.
-    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Asker) -> bool {
+    /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier waiter.
+    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Requester) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.goes_first((&id.pool, index), worker.class, place)
+        free && self.has_priority((&id.pool, index), worker.class, place)
     }
 
-    /// The first free workers of these classes, as many as are wanted; none where there are fewer for this place.
+    /// Returns the best `count` free workers of these classes, or `None` if too few are available to this requester.
     fn free_in<'a>(
         &self,
         pool: &PoolId,
         classes: impl Iterator<Item = &'a u32>,
-        place: Asker,
+        place: Requester,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
@@ -314,12 +325,12 @@ impl State {
         first_free(
             pool,
             index,
-            classes.filter(|class| has_free(class) && self.goes_first((pool, index), **class, place)),
+            classes.filter(|class| has_free(class) && self.has_priority((pool, index), **class, place)),
             count,
         )
     }
 
-    /// The free workers for the first waiter of a queue of a pool that is not shared, as many as it wants.
+    /// Returns the free workers for the first waiter of a queue in an unshared pool, or `None` if there are too few.
     pub(crate) fn free_for(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
         let (((name, selector), count), place) = (key, (false, place));
         if let Some(name) = name {
@@ -331,7 +342,7 @@ impl State {
     }
 }
 
-/// The first free workers of these classes, as many as are wanted; none where there are fewer.
+/// Returns the best `count` free workers of these classes, or `None` if there are too few.
 pub(super) fn first_free<'a>(
     pool: &PoolId,
     index: &PoolIndex,
@@ -347,7 +358,7 @@ pub(super) fn first_free<'a>(
         return None;
     }
     if first.len() > count {
-        // Each class may have brought as many.
+        // Each class may have contributed up to `count` candidates.
         first.select_nth_unstable(count);
         first.truncate(count);
     }

@@ -1,6 +1,5 @@
-//! Jobs: noted when they end, described, stopped, visited.
-//!
-//! Never here: whether the caller may; the server decides that.
+//! Records ended jobs, and applies the commands that describe, stop and visit jobs. The server authorizes these
+//! commands before it proposes them.
 
 use std::sync::Arc;
 
@@ -16,20 +15,21 @@ use crate::violation::Violations;
 use crate::warm::TEAM_LABEL;
 use crate::worker::{AuditInfo, Cause, WorkerState};
 
-use super::entry::{Entry, judge_operator};
-use super::leases::{LeaseEnding, superseded};
+use super::entry::{Entry, validate_actor_and_reason};
+use super::leases::{LeaseEnding, stale_lease_refusal};
 
 impl Entry<'_> {
-    /// The row of the job whose lease is about to end. None for a grant that was cancelled before anybody had it.
+    /// Builds the history row for the job whose lease is about to end. Returns `None` if the grant was cancelled before
+    /// any client used it, or if the cluster's feature level has no job history.
     pub(super) fn ended_job(&self, id: &WorkerId, cause: Cause, ending: &LeaseEnding) -> Option<EndedJob> {
         if self.state.feature_level() < limits::JOBS_LEVEL || (cause == Cause::Returned && ending.outcome.is_none()) {
             return None;
         }
         let worker = self.state.workers.get(id)?;
         let lease = worker.lease()?;
-        let gave_up = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
-        let asked = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| gave_up);
-        let end = match ending.audit.as_ref().or(asked) {
+        let was_preempted = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
+        let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
+        let end = match ending.audit.as_ref().or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
             None => JobEnd::of(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
@@ -55,17 +55,17 @@ impl Entry<'_> {
         (id, epoch): (&WorkerId, Token),
         secret: &SecretHash,
         job: Option<&JobId>,
-        more: &Labels,
+        new_labels: &Labels,
     ) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
-        let id = &self.state.shared_name(id);
+        self.require_level(limits::JOBS_LEVEL)?;
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
-        let lease = lease.ok_or_else(|| superseded(worker, epoch, secret))?;
-        // Rights, caches and the return go by these.
+        let lease = lease.ok_or_else(|| stale_lease_refusal(worker, epoch, secret))?;
+        // These labels cannot change, because permissions, caches and the return depend on them.
         let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
         let mut labels = Labels::clone(&lease.job_labels);
-        labels.extend(more.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
+        labels.extend(new_labels.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
         let job = job.unwrap_or(&lease.job).clone();
         if job != lease.job {
             labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());
@@ -81,17 +81,17 @@ impl Entry<'_> {
                     (lease.job, lease.job_labels) = (job.clone(), labels.clone());
                 }
             });
-            self.note_worker(id, Note::JobDescribed { epoch, job, labels });
+            self.emit_worker_note(id, Note::JobDescribed { epoch, job, labels });
         }
         Ok(Outcome::JobDescribed { worker: id.clone(), epoch })
     }
 
     pub(super) fn stop_job(&mut self, job: &LiveJob, actor: &Arc<str>, reason: &Arc<str>) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
-        judge_operator(actor, reason)?;
+        self.require_level(limits::JOBS_LEVEL)?;
+        validate_actor_and_reason(actor, reason)?;
         let (id, epoch) = match job {
             LiveJob::Waiting(waiter) => return self.cancel_waiter(*waiter),
-            LiveJob::Running(id, epoch) => (&self.state.shared_name(id), *epoch),
+            LiveJob::Running(id, epoch) => (&self.state.intern_worker_id(id), *epoch),
         };
         let worker = self.current_worker(id, epoch)?;
         worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state: worker.state.kind() })?;
@@ -101,21 +101,22 @@ impl Entry<'_> {
     }
 
     pub(super) fn visit_job(&mut self, id: &WorkerId, job: &JobId, visitor: &Visitor) -> Result<Outcome, Refusal> {
-        self.judge_level(limits::JOBS_LEVEL)?;
-        judge_operator(&visitor.actor, "")?;
-        let id = &self.state.shared_name(id);
+        self.require_level(limits::JOBS_LEVEL)?;
+        validate_actor_and_reason(&visitor.actor, "")?;
+        let id = &self.state.intern_worker_id(id);
         self.worker(id)?;
         let mut visits = self.state.visits(id).to_vec();
         if visits.len() >= limits::VISITS_PER_WORKER_MAX {
-            // Whoever only reads asks again and goes on; a shell would end.
+            // Evict expired visits first, then read-only ones: a reader can ask again and continue, but a shell would
+            // be closed.
             let now = self.now();
-            let least = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
-            visits.remove(least.unwrap_or(0));
+            let evicted = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
+            visits.remove(evicted.unwrap_or(0));
         }
         visits.push(Visit { visitor: visitor.clone(), began: self.moment });
         self.state.visits.put(id.clone(), visits);
         let Visitor { epoch, actor, enters, .. } = visitor.clone();
-        self.note_worker(id, Note::JobVisited { epoch, job: job.clone(), actor, enters });
+        self.emit_worker_note(id, Note::JobVisited { epoch, job: job.clone(), actor, enters });
         Ok(Outcome::JobVisited { worker: id.clone(), epoch })
     }
 }

@@ -1,11 +1,13 @@
-//! The life of a lease after its grant: renewed, returned, ended.
+//! Applies the commands that renew, return and end leases.
 //!
-//! The holder ends it, or an operator, or the clock: `due` finds what has expired, and the leader proposes its end. What ends the
-//! job is the cleaning run that follows.
+//! A lease is ended by its holder, by an operator or by its deadline. For deadlines, `due` finds the expired leases and
+//! the leader proposes their end. The job itself is stopped by the cleaning run that follows.
 //!
-//! Invariants
-//! * Whatever ends a lease, the worker goes to Cleaning; a later call with it is refused with what superseded it.
-//! * No renewal passes `lease.max` or a drain's deadline, nor moves a deadline back.
+//! # Invariants
+//!
+//! * However a lease ends, its worker moves to Cleaning. A later request for that lease is refused and told what
+//!   superseded it.
+//! * A renewal never extends a lease past `lease.max` or a drain's deadline, and never shortens it.
 
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
@@ -20,7 +22,7 @@ use crate::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerState};
 use super::cleaning::ReturnStart;
 use super::entry::Entry;
 
-/// How a lease ends, beside the cause.
+/// The job's result and the operator details that accompany the end of a lease.
 #[derive(Default)]
 pub(super) struct LeaseEnding {
     pub(super) outcome: Option<JobOutcome>,
@@ -35,11 +37,11 @@ impl Entry<'_> {
 
     fn renew(&mut self, renewal: &Renewal) -> Result<GrantedRenewal, Refusal> {
         let Renewal { worker, epoch, secret, ttl } = renewal;
-        let id = &self.state.shared_name(worker);
+        let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == *epoch && lease.secret == *secret);
         let Some(lease) = lease else {
-            return Err(superseded(worker, *epoch, secret));
+            return Err(stale_lease_refusal(worker, *epoch, secret));
         };
         if lease.interrupted {
             let deadline = worker.lease_ends_at().expect("a lease has an end");
@@ -49,7 +51,7 @@ impl Entry<'_> {
         let ttl = self.state.ttl_for(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
         let drain_at = worker.drain.as_ref().map(|drain| drain.deadline);
         let wanted = (self.now() + ttl).min(lease.ends_by);
-        // Never back: an earlier answer has promised the holder this deadline.
+        // Never move the deadline back, because an earlier response promised it to the holder.
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
         let (claims, agent_silent) = (!lease.claimed, worker.session.is_none());
         let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
@@ -62,9 +64,9 @@ impl Entry<'_> {
                 lease.renewed_at = Some(now);
             }
         });
-        self.release_request(request.as_ref());
+        self.schedule_outcome_expiry(request.as_ref());
         if claims {
-            self.note_worker(id, Note::LeaseClaimed { epoch: *epoch });
+            self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
         }
         let deadline = drain_at.map_or(granted, |at| granted.min(at));
         let granted = deadline.since(now);
@@ -80,15 +82,15 @@ impl Entry<'_> {
         exit_code: Option<u8>,
     ) -> Result<Outcome, Refusal> {
         if outcome == JobOutcome::NotStarted {
-            self.judge_level(limits::AVAILABILITY_LEVEL)?;
+            self.require_level(limits::AVAILABILITY_LEVEL)?;
         }
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease();
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
         let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
         if !held {
-            return Err(superseded(worker, epoch, secret));
+            return Err(stale_lease_refusal(worker, epoch, secret));
         }
         let spec = self.spec(id);
         let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
@@ -97,21 +99,22 @@ impl Entry<'_> {
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
-    /// The clock ends a lease: expired, or drained where a drain's deadline cut it.
+    /// Ends a lease that has expired or reached its drain deadline.
     pub(super) fn end_due_lease(&mut self, id: &WorkerId, epoch: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.current_worker(id, epoch)?;
         let state = worker.state.kind();
         let lease = worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state })?;
         let drain = worker.drain.as_ref().filter(|drain| drain.deadline <= lease.deadline);
-        self.judge_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
+        self.check_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
         let cause = if drain.is_some() { Cause::Drained } else { Cause::LeaseExpired };
         let audit = drain.map(|drain| drain.audit.clone());
         self.end_lease(id, cause, LeaseEnding { audit, ..LeaseEnding::default() });
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
-    /// Busy → Cleaning, and on to Lost where no session serves the worker. Returns the return.
+    /// Ends a worker's lease and moves it to Cleaning, and on to Lost if it has no session. Returns the ID of the new
+    /// return.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
         let (now, ended_job) = (self.now(), self.ended_job(id, cause, &end));
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -120,10 +123,10 @@ impl Entry<'_> {
         let acquired_as = self.state.acquired_as(lease);
         let (labels, request) = (lease.job_labels.clone(), lease.request.as_ref());
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
-        // A job that was told to end has not failed on this worker.
+        // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
         self.count_lease(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
-        self.release_request(unclaimed.as_ref());
+        self.schedule_outcome_expiry(unclaimed.as_ref());
         // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
         self.state.change_worker(id, |worker| {
             worker.uses += 1;
@@ -147,8 +150,9 @@ impl Entry<'_> {
         return_id
     }
 
-    /// A request's grant is renewed for the first time or over: its row lives on only for a while.
-    fn release_request(&mut self, request: Option<&crate::id::RequestId>) {
+    /// Schedules the expiry of an acquire's recorded outcome, once its lease has been renewed for the first time or has
+    /// ended.
+    fn schedule_outcome_expiry(&mut self, request: Option<&crate::id::RequestId>) {
         let Some(request) = request else { return };
         let until = self.now() + limits::REQUEST_LINGER;
         self.state.change_outcome(request, |row| {
@@ -159,8 +163,8 @@ impl Entry<'_> {
     }
 }
 
-/// What superseded a lease that is presented.
-pub(super) fn superseded(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
+/// Builds the refusal for an outdated lease, which tells the caller what superseded it.
+pub(super) fn stale_lease_refusal(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
     let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
     if let Some(last) = worker.last_lease.as_ref().filter(|last| last.epoch == epoch && last.secret == *secret) {
         let end = LeaseEnd { job: last.job.clone(), cause: last.cause, return_id: last.return_id };

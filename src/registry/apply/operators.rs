@@ -1,13 +1,15 @@
-//! Operations of operators: cordon, drain, maintenance, hold, resume, retire, release.
+//! Applies operator actions on workers: cordon, drain, maintenance, hold, resume, retire and release.
 //!
-//! What cannot be done at once, because the worker is leased or being cleaned, is remembered as what comes next and is
-//! taken instead of Ready. No operation names the state it wants: each is a step of the transition table.
+//! If the worker is leased or being cleaned, the action is stored as a pending move, which is taken in place of Ready
+//! when cleaning ends. An action never sets a state directly; each is a step of the transition table.
 //!
-//! An operation also changes a cleaning that has begun: a hold replaces the open run by one that only stops the job, a resume by
-//! a complete one. The new run's token makes the agent end the old run, and it does not count as an attempt.
+//! An action also affects a cleaning in progress: a hold replaces the open run with one that only stops the job, and a
+//! resume replaces it with a full one. The new run's token makes the agent abort the old run, which does not count as
+//! an attempt.
 //!
-//! Invariants
-//! * Each operation carries its actor and reason, and counts the worker's generation.
+//! # Invariants
+//!
+//! * Every action records its actor and reason, and increments the worker's generation.
 
 use std::sync::Arc;
 
@@ -23,9 +25,9 @@ use crate::worker::{
 };
 
 use super::cleaning::ReturnStart;
-use super::entry::{Entry, StepDetail, judge_operator};
+use super::entry::{Entry, StepDetail, validate_actor_and_reason};
 use super::leases::LeaseEnding;
-use super::pools::judge_etag;
+use super::pools::check_etag;
 
 impl Entry<'_> {
     pub(super) fn operate(
@@ -36,66 +38,67 @@ impl Entry<'_> {
         reason: &Arc<str>,
         etag: Option<u64>,
     ) -> Result<Outcome, Refusal> {
-        judge_operator(actor, reason)?;
-        let id = &self.state.shared_name(id);
+        validate_actor_and_reason(actor, reason)?;
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
-        judge_etag(etag, worker.generation)?;
-        judge_lease(worker, operation)?;
-        if !allowed(worker, operation) {
+        check_etag(etag, worker.generation)?;
+        check_lease_condition(worker, operation)?;
+        if !is_allowed(worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
         self.state.change_worker(id, |worker| worker.generation += 1);
-        self.carry_out(id, operation, audit);
+        self.execute_operation(id, operation, audit);
         let worker = self.state.workers.get(id).expect("no operation removes a row");
         let (generation, state) = (worker.generation, worker.state.kind());
         Ok(Outcome::Operated { worker: id.clone(), generation, state })
     }
 
-    fn carry_out(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
+    fn execute_operation(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
         match operation {
             Operation::Cordon => self.cordon(id, audit),
             Operation::Uncordon => self.uncordon(id, audit),
             Operation::Drain { within, then } => self.drain(id, *within, *then, audit),
-            Operation::Maintain { now } => self.send(id, Then::Maintenance, *now, audit),
-            Operation::Retire { now } => self.send(id, Then::Retired, *now, audit),
-            Operation::Hold { now } => self.send(id, Then::Held, *now, audit),
+            Operation::Maintain { now } => self.request_move(id, Then::Maintenance, *now, audit),
+            Operation::Retire { now } => self.request_move(id, Then::Retired, *now, audit),
+            Operation::Hold { now } => self.request_move(id, Then::Held, *now, audit),
             Operation::Resume => self.resume(id, audit),
             Operation::Release => {
                 self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.released = Some(audit.clone())));
-                self.note_worker(id, Note::Released { actor: audit.actor, because: audit.reason });
+                self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
             }
-            Operation::OfLease { operation, .. } => self.carry_out(id, operation, audit),
+            Operation::OfLease { operation, .. } => self.execute_operation(id, operation, audit),
         }
     }
 
     fn cordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
-        self.note_worker(id, Note::Cordoned { actor, because });
+        self.emit_worker_note(id, Note::Cordoned { actor, because });
         self.withhold(id);
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
 
-    /// `due` lists the worker for admission, which judges its receipt anew.
+    /// Removes a worker's cordon. `due` then proposes its admission, which checks the age of its receipt again.
     fn uncordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
-            // Without a cordon the drain is not an operator's: its job makes way.
+            // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
             if worker.cordon.take().is_some() {
                 worker.drain = None;
             }
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain);
         });
-        self.note_worker(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
         self.update_stop_only(id);
     }
 
-    /// What a holder was granted stands: unless the lease is to end now, a drain waits at least so long.
+    /// Cordons a worker and sets a deadline for its lease. Unless `within` is zero, the deadline is no earlier than the
+    /// one already granted to the holder.
     fn drain(&mut self, id: &WorkerId, within: Millis, then: Then, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
-        self.note_worker(id, Note::Draining { deadline, then, actor, because });
+        self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
         self.withhold(id);
         self.state.change_worker(id, |worker| {
             worker.cordon = Some(Box::new(audit.clone()));
@@ -112,13 +115,14 @@ impl Entry<'_> {
         }
     }
 
-    /// To Maintenance, Retired or a hold: at once where the worker is neither leased nor cleaned, else after that.
-    fn send(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
+    /// Moves a worker to Maintenance, Retired or a hold. If it is leased or being cleaned, the move is deferred until
+    /// cleaning ends. `now` ends the lease immediately.
+    fn request_move(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
         let working = busy || self.state.workers.get(id).is_some_and(|worker| worker.cleaning().is_some());
         if working {
-            self.note_worker(id, Note::NextOrdered { then, actor, because });
+            self.emit_worker_note(id, Note::NextOrdered { then, actor, because });
         }
         self.move_when_free(id, then, MoveOrigin::Operator, audit.clone());
         if busy && now {
@@ -168,8 +172,8 @@ impl Entry<'_> {
         );
     }
 
-    /// From Maintenance through cleaning, whatever was said of the worker; where something was only to come next,
-    /// that is taken back.
+    /// Brings a worker back from Maintenance by resetting its failures and cleaning it. For a worker in another state,
+    /// cancels the pending move.
     fn resume(&mut self, id: &WorkerId, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {
@@ -183,33 +187,33 @@ impl Entry<'_> {
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        self.note_worker(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
         self.update_stop_only(id);
     }
 }
 
-/// Refuses an order that is about a lease which does not hold the worker.
-fn judge_lease(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
+/// Refuses an operation that is conditional on a lease which no longer holds the worker.
+fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
     let Operation::OfLease { epoch, operation } = operation else { return Ok(()) };
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {
-        return judge_lease(worker, operation);
+        return check_lease_condition(worker, operation);
     }
     let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
     let job = worker.lease().map(|lease| lease.job.clone());
     Err(Refusal::StaleLease { worker: id, presented: *epoch, current, state, job })
 }
 
-/// Whether the worker's state allows the order.
-fn allowed(worker: &Worker, operation: &Operation) -> bool {
+/// Returns `true` if the worker's state allows the operation.
+fn is_allowed(worker: &Worker, operation: &Operation) -> bool {
     let kind = worker.state.kind();
-    let living = kind != StateKind::Retired;
+    let not_retired = kind != StateKind::Retired;
     match operation {
         Operation::Cordon
         | Operation::Uncordon
         | Operation::Drain { .. }
         | Operation::Maintain { .. }
         | Operation::Retire { .. }
-        | Operation::Hold { .. } => living,
+        | Operation::Hold { .. } => not_retired,
         Operation::Resume => {
             let pending = matches!(kind, StateKind::Busy | StateKind::Cleaning) && worker.pending_move.is_some();
             kind == StateKind::Maintenance || pending
@@ -223,6 +227,6 @@ fn allowed(worker: &Worker, operation: &Operation) -> bool {
             | WorkerState::Busy(..)
             | WorkerState::Maintenance(..) => false,
         },
-        Operation::OfLease { operation, .. } => allowed(worker, operation),
+        Operation::OfLease { operation, .. } => is_allowed(worker, operation),
     }
 }

@@ -1,11 +1,13 @@
-//! The group and its pools: bootstrap, feature level, create, update, delete.
+//! Applies the commands that bootstrap the cluster, raise its feature level, and create, update and delete pools.
 //!
-//! A deleted pool is emptied in steps, since it may have very many waiters. The entry that deletes it closes it for all use.
-//! Waiters and the rows of retired workers are removed a bounded number per entry (`EmptyPool`, which `due` lists); the last of
-//! these entries has the event `PoolDeleted`. Until then the pool's name is taken.
+//! A deleted pool is emptied in batches, since it may have many waiters. The entry that deletes the pool closes it to
+//! all requests. `due` then proposes `EmptyPool` commands, each of which removes a bounded number of waiters and
+//! retired workers. The last one emits `PoolDeleted`, and the pool's name stays taken until then.
 //!
-//! Invariants
-//! * Open runs keep the settings that they froze: an update stores the old ones as long as a run needs them.
+//! # Invariants
+//!
+//! * An open run keeps the settings with which it was assigned. An update stores the old settings for as long as a run
+//!   needs them.
 
 use std::sync::Arc;
 
@@ -20,7 +22,7 @@ use crate::violation::Violations;
 use crate::worker::StateKind;
 
 use super::acquire::WaiterEnding;
-use super::entry::{Entry, StepDetail, judge_operator};
+use super::entry::{Entry, StepDetail, validate_actor_and_reason};
 
 impl Entry<'_> {
     pub(super) fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<Outcome, Refusal> {
@@ -54,8 +56,8 @@ impl Entry<'_> {
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
-    /// Refuses what begins with a later feature level.
-    pub(super) fn judge_level(&self, needed: u32) -> Result<(), Refusal> {
+    /// Refuses the command if the cluster's feature level is below `needed`.
+    pub(super) fn require_level(&self, needed: u32) -> Result<(), Refusal> {
         let current = self.state.feature_level();
         if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
     }
@@ -64,9 +66,9 @@ impl Entry<'_> {
         let mut violations = Violations::default();
         violations.name("pool", id.as_str(), limits::NAME_BYTES_MAX);
         violations.refuse()?;
-        judge_operator(actor, "")?;
-        self.judge_level(spec.feature_level())?;
-        judge_spec(spec)?;
+        validate_actor_and_reason(actor, "")?;
+        self.require_level(spec.feature_level())?;
+        validate_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
         }
@@ -94,10 +96,10 @@ impl Entry<'_> {
         actor: &Arc<str>,
     ) -> Result<Outcome, Refusal> {
         let pool = self.pool(id)?;
-        judge_etag(etag, pool.generation)?;
-        judge_operator(actor, "")?;
-        self.judge_level(spec.feature_level())?;
-        judge_spec(spec)?;
+        check_etag(etag, pool.generation)?;
+        validate_actor_and_reason(actor, "")?;
+        self.require_level(spec.feature_level())?;
+        validate_spec(spec)?;
         let (old, before) = (pool.generation, pool.spec.clone());
         if *before == *spec {
             return Ok(Outcome::PoolSaved { pool: id.clone(), generation: old });
@@ -111,47 +113,49 @@ impl Entry<'_> {
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
         self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
-        self.reset_changed(id, &before, actor);
-        let (was, is) = (&before.placement.sharing, &spec.placement.sharing);
-        if was.account_label() != is.account_label() {
+        self.reset_changed_breakers(id, &before, actor);
+        let (old_sharing, new_sharing) = (&before.placement.sharing, &spec.placement.sharing);
+        if old_sharing.account_label() != new_sharing.account_label() {
             self.state.forget_usage(id);
         }
-        if was != is {
-            self.state.reshare(id);
+        if old_sharing != new_sharing {
+            self.state.rebuild_share_index(id);
         }
         if before.plan.root() != spec.plan.root() {
             self.recheck_for_root(id, &before);
         }
-        if was != is {
-            self.release_kept(id);
+        if old_sharing != new_sharing {
+            self.release_reserved(id);
         }
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
-    /// Closes a pool and begins to empty it of its waiters and Retired rows; `due` lists it until it is empty.
+    /// Closes a pool and starts removing its waiters and retired workers. `due` proposes further batches until it is
+    /// empty.
     pub(super) fn delete_pool(&mut self, id: &PoolId, etag: Option<u64>, actor: &Arc<str>) -> Result<Outcome, Refusal> {
-        judge_etag(etag, self.pool(id)?.generation)?;
-        judge_operator(actor, "")?;
+        check_etag(etag, self.pool(id)?.generation)?;
+        validate_actor_and_reason(actor, "")?;
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let living = index.counts.iter().sum::<u64>() - index.counts[StateKind::Retired as usize];
         if living > 0 {
             return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: living });
         }
         self.state.close_pool(id, actor.clone());
-        self.empty(id);
+        self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
-    /// Goes on emptying a pool that was deleted.
+    /// Removes the next batch of rows from a deleted pool.
     pub(super) fn empty_pool(&mut self, id: &PoolId) -> Result<Outcome, Refusal> {
         let pool = self.state.pools.get(id).filter(|pool| pool.closed.is_some());
         pool.ok_or(Refusal::NothingOwed)?;
-        self.empty(id);
+        self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
-    /// Ends waiters and removes rows and job keys as far as this entry may, and at last the pool.
-    fn empty(&mut self, id: &PoolId) {
+    /// Removes a deleted pool's waiters, workers and job keys up to this entry's budget, and the pool itself once it is
+    /// empty.
+    fn remove_pool_contents(&mut self, id: &PoolId) {
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let waiters = index.wait_queues.values().flat_map(|queue| &queue.waiters).map(|(_, id)| *id);
         let waiters: Vec<_> = waiters.take(self.endings_left).collect();
@@ -164,7 +168,7 @@ impl Entry<'_> {
         let rows: Vec<_> = rows.map(|(worker, _)| worker.clone()).take(self.endings_left).collect();
         self.endings_left -= rows.len();
         for worker in rows {
-            self.drop_row(&worker);
+            self.remove_retired_worker(&worker);
         }
         self.forget_job_keys(id);
         let index = self.state.index.pools.get(id).expect("every pool has an index");
@@ -176,23 +180,23 @@ impl Entry<'_> {
     }
 
     /// Removes a Retired worker's row.
-    pub(super) fn drop_row(&mut self, id: &WorkerId) {
+    pub(super) fn remove_retired_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
-        self.note_row(&worker, None, StepDetail::default());
+        self.emit_row_event(&worker, None, StepDetail::default());
         self.state.remove_worker(id);
     }
 }
 
-/// Refuses where the caller saw another generation.
-pub(super) fn judge_etag(presented: Option<u64>, current: u64) -> Result<(), Refusal> {
+/// Refuses the command if the caller presented an etag other than the current one.
+pub(super) fn check_etag(presented: Option<u64>, current: u64) -> Result<(), Refusal> {
     match presented {
         Some(presented) if presented != current => Err(Refusal::EtagMismatch { presented, current }),
         Some(_) | None => Ok(()),
     }
 }
 
-fn judge_spec(spec: &PoolSpec) -> Result<(), Refusal> {
+fn validate_spec(spec: &PoolSpec) -> Result<(), Refusal> {
     let violations = spec.violations();
     if violations.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations }) }
 }

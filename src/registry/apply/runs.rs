@@ -1,8 +1,9 @@
-//! Cleaning runs: their progress, their receipts, which `judge` judges, and runs that are late.
+//! Applies progress reports, receipts and timeouts of cleaning runs. Receipts are evaluated in `judge.rs`.
 //!
-//! Invariants
-//! * Only the open run of the live session moves anything; the same report again has the same answer.
-//! * Progress never goes back, and repeating it moves no deadline.
+//! # Invariants
+//!
+//! * Only a report for the open run from the live session has an effect. A repeated report gets the same response.
+//! * Progress never goes backward, and repeating a progress report does not extend a deadline.
 
 use crate::command::RunProgress;
 use crate::event::Note;
@@ -18,7 +19,7 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{Criteria, Judgement, bounded, judge};
+use super::judge::{Criteria, Evaluation, evaluate_receipt, truncate_evidence};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
@@ -27,9 +28,9 @@ impl Entry<'_> {
 
     fn progress(&mut self, progress: &RunProgress) -> Result<RunStatus, Refusal> {
         let RunProgress { worker, run, session, stage } = progress;
-        let id = &self.state.shared_name(worker);
+        let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
-        self.served_by(worker, *session)?;
+        self.check_session(worker, *session)?;
         let cleaning = open_run(worker, *run)?;
         let (now, not_before) = (self.now(), cleaning.not_before);
         if *stage <= cleaning.stage {
@@ -57,7 +58,7 @@ impl Entry<'_> {
                 }
             }
         });
-        self.note_worker(id, Note::RunProgressed { run: *run, stage: *stage, deadline });
+        self.emit_worker_note(id, Note::RunProgressed { run: *run, stage: *stage, deadline });
         Ok(RunStatus { worker: id.clone(), run: *run, stage: *stage, deadline })
     }
 
@@ -68,9 +69,9 @@ impl Entry<'_> {
         session: SessionId,
         receipt: &EncodedReceipt,
     ) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
-        self.served_by(worker, session)?;
+        self.check_session(worker, session)?;
         let digest = receipt.digest();
         if let Some(closed) = worker.closed.as_ref().filter(|closed| closed.run == run) {
             if closed.receipt != digest.first_half() {
@@ -82,10 +83,11 @@ impl Entry<'_> {
         }
         let cleaning = open_run(worker, run)?;
         let (encoded, receipt) = (receipt, receipt.view());
-        judge_size(receipt)?;
+        validate_receipt_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
-        let Judgement { verdict, evidence, culprit, missed } = judge(receipt, self.criteria(worker, cleaning));
+        let Evaluation { verdict, evidence, culprit, missed } =
+            evaluate_receipt(receipt, self.criteria(worker, cleaning));
         let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
@@ -93,7 +95,7 @@ impl Entry<'_> {
             self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.suspected = false));
         }
         let evidence = evidence.map(|evidence| crate::plan::Evidence::new(evidence.0));
-        let report = Some(RunReport { receipt, kept: bounded(encoded), digest });
+        let report = Some(RunReport { receipt, kept: truncate_evidence(encoded), digest });
         if let Some(declared) = declared {
             self.declare(id, &open, declared);
         }
@@ -102,12 +104,13 @@ impl Entry<'_> {
         let to = worker.state.kind();
         let (receipt, answer) = (digest.first_half(), verdict.clone());
         let closed = ClosedRun { run, receipt, verdict: answer, revision, to, missed };
-        // Most workers have the room for it already.
+        // Reuse the allocation, which most workers already have.
         match &mut worker.closed {
             Some(before) => **before = closed,
             None => worker.closed = Some(Box::new(closed)),
         }
-        // Before an acquire of several workers gets the siblings with this one.
+        // Recheck the agent's other workers first, so that a multi-worker acquire cannot be granted them together with
+        // this one.
         let rechecked = shared_residue && self.state.counts.len() > 0;
         if rechecked {
             self.recheck_siblings(id, &agent);
@@ -115,7 +118,7 @@ impl Entry<'_> {
         if outdated {
             self.recheck_outdated(id);
         } else if to == StateKind::Ready {
-            self.offer_if_open(id);
+            self.offer_unless_cordoned(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
             self.count_culprit(id, open.generation, culprit);
@@ -126,7 +129,7 @@ impl Entry<'_> {
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
-    /// What the report of a worker's open run is judged by.
+    /// Returns the criteria for evaluating the receipt of a worker's open run.
     fn criteria<'a>(&'a self, worker: &Worker, open: &Cleaning) -> Criteria<'a> {
         let pool = &worker.id.pool;
         Criteria {
@@ -140,33 +143,37 @@ impl Entry<'_> {
         }
     }
 
-    fn close_by_report(&mut self, id: &WorkerId, closing: RunResult<'_>) {
-        match closing.verdict.clone() {
-            Verdict::Clean => self.cleaned(id, closing),
-            Verdict::Stopped => self.cleaning_failed(id, MaintenanceReason::DeclaredBroken, closing),
-            Verdict::Unclean(reason) => self.run_failed(id, reason, closing),
-            Verdict::Unhealthy(reason) => self.cleaning_failed(id, reason, closing),
+    fn close_by_report(&mut self, id: &WorkerId, run_result: RunResult<'_>) {
+        match run_result.verdict.clone() {
+            Verdict::Clean => self.cleaned(id, run_result),
+            Verdict::Stopped => self.cleaning_failed(id, MaintenanceReason::DeclaredBroken, run_result),
+            Verdict::Unclean(reason) => self.run_failed(id, reason, run_result),
+            Verdict::Unhealthy(reason) => self.cleaning_failed(id, reason, run_result),
             verdict @ (Verdict::TimedOut | Verdict::Replaced | Verdict::Lost | Verdict::Overtaken) => {
                 unreachable!("no receipt is judged {verdict}")
             }
         }
     }
 
-    /// Something was found that jobs of this agent's other workers may have left: those that had a lease while this one's last
-    /// was open, and were not cleaned since it ended, are cleaned anew. A Busy one is marked, for it is cleaned anyway.
+    /// Cleans the agent's other workers again after residue was found that their jobs may have left. This affects
+    /// workers whose lease overlapped this worker's last lease and that have not been cleaned since it ended. A Busy
+    /// worker is only marked as suspected, since it will be cleaned anyway.
     fn recheck_siblings(&mut self, id: &WorkerId, agent: &crate::id::AgentId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        // All tokens are ordered. One that never had a lease has nothing of its own, so any may be the one.
+        // Tokens come from one counter, so they give the order of events. If this worker never had a lease, any sibling
+        // may be responsible.
         let (began, ended) =
             worker.last_lease.as_ref().map_or((Token(0), Token(u64::MAX)), |last| (last.epoch, last.return_id));
-        let had_one = |worker: &Worker| {
+        let had_overlapping_lease = |worker: &Worker| {
             let ran_since = worker.last_lease.as_ref().is_some_and(|last| last.return_id > began);
             ran_since && worker.closed.as_ref().is_none_or(|closed| closed.run < ended)
         };
         let (mut free, mut busy) = (Vec::new(), Vec::new());
         for sibling in self.state.workers_of(agent).filter(|sibling| sibling.id != *id) {
             match sibling.state.kind() {
-                StateKind::Ready | StateKind::Available if had_one(sibling) => free.push(sibling.id.clone()),
+                StateKind::Ready | StateKind::Available if had_overlapping_lease(sibling) => {
+                    free.push(sibling.id.clone())
+                }
                 StateKind::Busy if !sibling.suspected() && sibling.token < ended => {
                     busy.push((sibling.id.clone(), sibling.token))
                 }
@@ -184,15 +191,15 @@ impl Entry<'_> {
         }
         for (sibling, epoch) in busy {
             self.state.change_worker(&sibling, |worker| worker.edit_rare(|rare| rare.suspected = true));
-            self.note_worker(&sibling, Note::Suspected { epoch, by: id.clone() });
+            self.emit_worker_note(&sibling, Note::Suspected { epoch, by: id.clone() });
         }
     }
 
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
-        let id = &self.state.shared_name(id);
+        let id = &self.state.intern_worker_id(id);
         let cleaning = open_run(self.worker(id)?, run)?;
-        self.judge_due(cleaning.deadline)?;
-        self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::silent(Verdict::TimedOut));
+        self.check_due(cleaning.deadline)?;
+        self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));
         Ok(self.moved(id))
     }
 
@@ -202,20 +209,20 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses a receipt that is too large to be kept.
-fn judge_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
+/// Refuses a receipt that is too large to store.
+fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    let most = limits::RECEIPT_ENTRIES_MAX;
-    violations.at_most("receipt.steps", receipt.steps.len(), most);
-    violations.at_most("receipt.checks", receipt.checks.len(), most);
-    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), most);
+    let limit = limits::RECEIPT_ENTRIES_MAX;
+    violations.at_most("receipt.steps", receipt.steps.len(), limit);
+    violations.at_most("receipt.checks", receipt.checks.len(), limit);
+    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), limit);
     let names = receipt.steps.iter().map(|step| step.name.len());
     let longest = names.chain(receipt.checks.iter().map(|check| check.name.len())).max().unwrap_or(0);
     violations.at_most("receipt.names", longest, limits::ID_BYTES_MAX);
     violations.refuse()
 }
 
-/// The worker's open run, if it is this one.
+/// Returns the worker's open run, or a `StaleRun` refusal if its token is not `run`.
 fn open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
     let open = worker.cleaning().filter(|cleaning| cleaning.run == run);
     let (current, state) = (worker.token, worker.state.kind());

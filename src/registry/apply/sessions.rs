@@ -1,10 +1,12 @@
-//! Sessions: an agent is present, falls silent, comes back.
+//! Applies the commands that open and end agent sessions.
 //!
-//! Invariants
-//! * An agent has at most one live session; opening one ends the earlier in the same entry.
-//! * Every open run of the agent's workers is replaced by the new session, or lost with the old one.
-//! * An agent's row lives as long as it has a session or a worker's row. With it go incarnation and key: an open that
-//!   comes late then registers its workers anew, by the one door, and there is no older session or row for it to harm.
+//! # Invariants
+//!
+//! * An agent has at most one live session. Opening a session ends the previous one in the same entry.
+//! * Each open run of the agent's workers is either replaced by the new session or lost with the old one.
+//! * An agent's row exists as long as the agent has a session or a worker. Its incarnation and key are deleted with the
+//!   row. A delayed open then registers its workers again, through Cleaning, and there is no older session or row that
+//!   it could harm.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +25,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     pub(super) fn open_session(&mut self, open: &OpenSession) -> Result<Outcome, Refusal> {
-        judge(open)?;
+        validate_open(open)?;
         let account = self.state.accounts.get(&AccountId::of_agent(&open.agent));
         if account.is_some_and(|account| account.secret != open.key) {
             return Err(Refusal::AgentKeyMismatch { agent: open.agent.clone() });
@@ -34,47 +36,47 @@ impl Entry<'_> {
             let same = agent.incarnation == open.incarnation && agent.opening == opening && agent.key == open.key;
             if let Some(session) = agent.session.filter(|_| same) {
                 self.first = Some(agent.opened.revision);
-                return Ok(self.session_answer(open, session));
+                return Ok(self.repeated_open_outcome(open, session));
             }
-            judge_agent(agent, open)?;
+            check_agent_identity(agent, open)?;
         }
         let awaited = self.state.workers_of(&open.agent).filter(|worker| self.state.awaits_agent(worker));
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != open.boot);
-        let session = SessionId(self.state.draw().0);
+        let session = SessionId(self.state.issue_token().0);
         if let Some(replaced) = replaced {
             self.state.index.sessions.remove(&replaced);
         }
         self.state.index.sessions.insert(session, open.agent.clone());
         self.state.agents.put(open.agent.clone(), agent_row(open, opening, session, self.moment));
-        self.state.limit_agent_account(&open.agent, None);
+        self.state.set_agent_account_expiry(&open.agent, None);
         self.note(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
         let named: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
-            for worker in self.served_in(&open.agent, replaced) {
+            for worker in self.workers_in_session(&open.agent, replaced) {
                 if !named.contains(&worker) {
                     self.detach(&worker);
                 }
             }
         }
         let register = |presence| {
-            let result = self.present(open, presence, session, rebooted);
+            let result = self.attach_worker(open, presence, session, rebooted);
             Registration { worker: presence.worker.clone(), result }
         };
         let workers = open.workers.iter().map(register).collect();
-        self.end_unnamed_leases(&awaited);
+        self.end_unreported_leases(&awaited);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }
 
-    /// The answer to an open that was accepted before.
-    fn session_answer(&self, open: &OpenSession, session: SessionId) -> Outcome {
+    /// Reconstructs the response to a repeated request to open a session.
+    fn repeated_open_outcome(&self, open: &OpenSession, session: SessionId) -> Outcome {
         let revision = self.state.agents.get(&open.agent).map_or_else(Default::default, |agent| agent.opened.revision);
         let answer = |presence: &crate::command::WorkerPresence| {
             let worker = self.state.workers.get(&presence.worker);
             let result = match worker.filter(|worker| worker.session == Some(session)) {
                 Some(worker) => Ok(worker.state.kind()),
-                None => match self.judge_presence(open, presence) {
+                None => match self.classify_registration(open, presence) {
                     Err(refusal) => Err(refusal),
                     Ok(_) => Err(Refusal::SessionEnded { session, current: None }),
                 },
@@ -89,21 +91,21 @@ impl Entry<'_> {
         let agent = self.state.agent_of(session).cloned();
         let agent = agent.ok_or(Refusal::SessionEnded { session, current: None })?;
         self.note(Fact::SessionEnded { agent: agent.clone(), session });
-        for worker in self.served_in(&agent, session) {
+        for worker in self.workers_in_session(&agent, session) {
             self.detach(&worker);
         }
         self.state.agents.edit(&agent).expect("a session has an agent").session = None;
         self.state.index.sessions.remove(&session);
-        self.state.forget_agent(&agent);
+        self.state.remove_agent_if_unused(&agent);
         Ok(Outcome::SessionEnded { session })
     }
 
-    fn served_in(&self, agent: &crate::id::AgentId, session: SessionId) -> Vec<WorkerId> {
+    fn workers_in_session(&self, agent: &crate::id::AgentId, session: SessionId) -> Vec<WorkerId> {
         let served = self.state.workers_of(agent).filter(|worker| worker.session == Some(session));
         served.map(|worker| worker.id.clone()).collect()
     }
 
-    /// A worker's session is over and no other has taken it on.
+    /// Detaches a worker whose session has ended without being replaced.
     fn detach(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
@@ -111,7 +113,7 @@ impl Entry<'_> {
             StateKind::Busy => {
                 let epoch = worker.token;
                 self.state.change_worker(id, |worker| worker.session = None);
-                self.note_worker(id, Note::AgentSilent { epoch });
+                self.emit_worker_note(id, Note::AgentSilent { epoch });
             }
             StateKind::Maintenance => {
                 let lost_at = self.now() + self.spec(id).retention.lost;
@@ -138,8 +140,8 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses an open whose fields break their bounds.
-fn judge(open: &OpenSession) -> Result<(), Refusal> {
+/// Validates the fields of a request to open a session.
+fn validate_open(open: &OpenSession) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
     violations.at_most("workers", open.workers.len(), limits::WORKERS_PER_AGENT_MAX);
@@ -164,8 +166,9 @@ fn judge(open: &OpenSession) -> Result<(), Refusal> {
     violations.refuse()
 }
 
-/// Refuses an agent that is not the one that is known, or speaks from the past.
-fn judge_agent(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
+/// Refuses an open with the wrong key, with an old incarnation, or from another machine while the agent has a live
+/// session.
+fn check_agent_identity(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
     let id = || agent.id.clone();
     if agent.key != open.key {
         return Err(Refusal::AgentKeyMismatch { agent: id() });

@@ -1,9 +1,8 @@
-//! Grants in a shared pool: whose turn it is, and what a grant and the end of a lease do to a team's lines.
+//! Grants workers in shared pools, and updates each team's position when a lease begins or ends. The order of turns is
+//! defined in `sharing.rs`.
 //!
-//! A worker that becomes free goes to the first in turn at once. Free workers are offered anew after each command that may have made
-//! room in a limit, or changed what is kept for an acquire of several.
-//!
-//! Never here: the order itself, see `sharing.rs`.
+//! A freed worker goes to the first waiter in turn immediately. Free workers are offered again after each command that
+//! may have made room under a limit or changed the reservations of a multi-worker acquire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use crate::id::{PoolId, WaiterId, WorkerId};
 use crate::limits;
 use crate::refusal::Refusal;
 use crate::selector::Labels;
-use crate::sharing::usage::Ended;
+use crate::sharing::usage::LeaseUsage;
 use crate::sharing::{Grounds, Party, Turn};
 use crate::state::State;
 use crate::time::{LogTime, Millis};
@@ -25,7 +24,8 @@ use super::entry::Entry;
 use super::grants::first_free;
 
 impl Entry<'_> {
-    /// The refusal of an acquire that a limit holds back, should it not wait. Fails where it wants more than a limit ever allows.
+    /// Checks an acquire against the pool's limits. Returns `Ok(Some(_))` if a limit holds it back, with the refusal to
+    /// use if it does not wait. Returns an error if it wants more workers than a limit ever allows.
     pub(super) fn held_back(&self, acquire: &AcquireWorker, count: u32, at: Place) -> Result<Option<Refusal>, Refusal> {
         let Some(share) = self.state.index.shares.get(&acquire.pool) else { return Ok(None) };
         let (sharing, index) = (&share.sharing, &self.state.index.pools[&acquire.pool]);
@@ -43,22 +43,22 @@ impl Entry<'_> {
         }))
     }
 
-    /// Serves the pools in which the last command may have given somebody a turn.
-    pub(super) fn serve_unsettled(&mut self) {
-        while let Some(pool) = self.state.unsettled.pop_first() {
-            if self.state.has_kept(&pool) {
+    /// Grants free workers in the pools where the last command may have made a waiter eligible.
+    pub(super) fn serve_changed_pools(&mut self) {
+        while let Some(pool) = self.state.pools_to_serve.pop_first() {
+            if self.state.has_reserved_workers(&pool) {
                 self.serve_pool(&pool);
-                self.state.unsettled.remove(&pool);
+                self.state.pools_to_serve.remove(&pool);
             }
         }
     }
 
-    /// [`Self::serve_waiter`] in a shared pool.
+    /// Implements [`Self::serve_waiter`] for a shared pool.
     pub(super) fn serve_in_turn(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
-            if self.state.count_of(turn.place.1) > 1 {
-                self.state.unsettled.insert(id.pool.clone());
+            if self.state.requested_count(turn.place.1) > 1 {
+                self.state.pools_to_serve.insert(id.pool.clone());
                 return;
             }
             if self.grants_left == 0 {
@@ -71,7 +71,7 @@ impl Entry<'_> {
         }
     }
 
-    /// [`Self::serve_pool`] in a shared pool.
+    /// Implements [`Self::serve_pool`] for a shared pool.
     pub(super) fn serve_all_in_turn(&mut self, pool: &PoolId) -> (u32, bool) {
         let mut granted = 0;
         while let Some((turn, workers)) = self.state.next_grant(pool) {
@@ -83,8 +83,8 @@ impl Entry<'_> {
         (granted, false)
     }
 
-    /// A waiter has got its workers in this turn: its line goes behind those of its equals.
-    pub(super) fn served(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
+    /// Moves a served waiter's line behind the lines of equal rank, and returns the grounds on which it was served.
+    pub(super) fn record_turn(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
         let counters = sharing.counters(&waiter.job_labels);
@@ -102,26 +102,28 @@ impl Entry<'_> {
         grounds
     }
 
-    /// Counts a lease that is about to end. `is_over`: its holder has ended it, so its length is that of a job.
-    pub(super) fn count_lease(&mut self, id: &WorkerId, is_over: bool) {
+    /// Adds a lease that is about to end to its team's usage. `job_finished` says that the holder ended the lease, so
+    /// that its duration is that of a whole job.
+    pub(super) fn count_lease(&mut self, id: &WorkerId, job_finished: bool) {
         if self.state.feature_level() < limits::SHARING_LEVEL {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
-        let is_usual = is_over && !sharing.makes_way(&lease.job_labels);
-        let ended = Ended { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
+        let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
+        let ended = LeaseUsage { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
         let account = sharing.account(&lease.job_labels);
         if sharing.share_by.is_some() {
             let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));
-            self.stand_back(&party, (id, worker.class), until);
+            self.delay_party(&party, (id, worker.class), until);
         }
         self.state.count_usage(&id.pool, account, &ended);
     }
 
-    /// A party that gives up the last of the workers for which it waits stands back by as long as it had it. So teams share the time of
-    /// a rare worker, not the number of jobs. All its lines that fit do or none, else one could keep the worker from another for ever.
-    fn stand_back(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
+    /// Moves a party's lines back to `until` when it gives up the last of the workers for which it is waiting. The
+    /// delay equals the length of the lease, so teams share a scarce worker by time rather than by number of jobs.
+    /// Either all matching lines are moved or none, since otherwise one line could starve another.
+    fn delay_party(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
         let (share, queues) = (&self.state.index.shares[&id.pool], &self.state.index.pools[&id.pool].wait_queues);
         let fits = |key: &QueueKey| {
             key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(&class)
@@ -141,15 +143,17 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// The time to live of a lease. A job that makes way has at most the pool's, so that it can be gone soon.
-    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, asked: Millis) -> Millis {
+    /// Returns the time to live for a lease. A preemptible job gets at most the pool's default, so that it can be
+    /// preempted quickly.
+    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, requested: Millis) -> Millis {
         if !self.index.shares.get(pool).is_some_and(|share| share.sharing.makes_way(job_labels)) {
-            return asked;
+            return requested;
         }
-        asked.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
+        requested.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
     }
 
-    /// The first in turn for a worker of a class; with its name, also among those who wait for this very one.
+    /// Returns the first waiter in turn for a worker of `class`. If `name` is given, waiters for that specific worker
+    /// are included.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolId, class: u32, name: Option<&Arc<str>>) -> Option<Turn> {
         let index = &self.index.pools[pool];
         if index.waiting == 0 {
@@ -162,7 +166,7 @@ impl State {
         self.index.shares.get_mut(pool)?.first_in_turn(index, &keys, late_before)
     }
 
-    /// The first in turn of those who can have free workers, with these.
+    /// Returns the first waiter in turn that free workers can satisfy, with those workers.
     pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
         let (index, share) = (&self.index.pools[pool], &self.index.shares[pool]);
         let (mut classes, mut named) = (BTreeSet::new(), Vec::new());
@@ -181,7 +185,7 @@ impl State {
         let mut firsts: BTreeMap<WaiterId, (Turn, Vec<u32>)> = BTreeMap::new();
         let mut last: Option<(u32, Option<Turn>)> = None;
         for class in classes {
-            // Each host is a class, and most are wanted by the same queues.
+            // Each host has its own class, and most classes match the same queues, so reuse the previous result.
             let all = &self.index.pools[pool].classes;
             let known = last.filter(|(other, _)| all[other].wait_keys == all[&class].wait_keys);
             let turn = known.map_or_else(|| self.first_in_turn(pool, class, None), |(_, turn)| turn);
@@ -191,11 +195,13 @@ impl State {
         }
         let mut grants = Vec::new();
         for (class, id) in named {
-            let turn = self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.count_of(turn.place.1) == 1);
+            let turn =
+                self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.requested_count(turn.place.1) == 1);
             grants.extend(turn.map(|turn| (turn, vec![id])));
         }
         for (waiter, (turn, classes)) in firsts {
-            let workers = first_free(pool, &self.index.pools[pool], classes.iter(), self.count_of(waiter) as usize);
+            let workers =
+                first_free(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
             grants.extend(workers.map(|workers| (turn, workers)));
         }
         grants.into_iter().min_by_key(|(turn, _)| *turn)

@@ -1,4 +1,4 @@
-//! Events in words: their names, for logs and filters, and a line of text for each, for golden scripts.
+//! Formats events: their names for logs and filters, and the one-line text that the golden scripts use.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::id::WorkerId;
 use crate::worker::{RunStage, StateKind, Step};
 
 impl Fact {
-    /// The fact's name in the past tense, for logs and filters.
+    /// Returns the fact's name, for logs and filters.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Worker(moved) => moved.name(),
@@ -16,7 +16,7 @@ impl Fact {
         }
     }
 
-    /// The worker that the fact is about, if it is about one.
+    /// Returns the worker that the fact is about, if any.
     pub fn worker(&self) -> Option<&WorkerId> {
         match self {
             Self::Worker(moved) => Some(&moved.worker),
@@ -28,7 +28,7 @@ impl Fact {
 }
 
 impl WorkerMoved {
-    /// The transition's name in the past tense.
+    /// Returns the event name of the transition, such as `WorkerLeased`.
     pub fn name(&self) -> &'static str {
         match (self.step, self.to) {
             (Some(step), Some(_) | None) => match step {
@@ -58,7 +58,7 @@ impl WorkerMoved {
 }
 
 impl Note {
-    /// The note's name in the past tense.
+    /// Returns the event name of the note, such as `WorkerCordoned`.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::RunProgressed { stage: RunStage::Assigned, .. } => "RunAssigned",
@@ -100,7 +100,7 @@ impl fmt::Display for Fact {
             Self::WorkerNoted { worker, state, note } => write!(f, " {worker} {state}{note}"),
             Self::ReturnEnded(ended) => {
                 write!(f, " {} return={} cause={}", ended.worker, ended.return_id, ended.cause)?;
-                show(f, "epoch", ended.epoch.as_ref())?;
+                write_optional(f, "epoch", ended.epoch.as_ref())?;
                 write!(f, " result={} attempts={} took={}", ended.result, ended.attempts, ended.took)
             }
             Self::PoolCreated { pool, generation, actor } | Self::PoolUpdated { pool, generation, actor } => {
@@ -122,12 +122,12 @@ impl fmt::Display for Fact {
             Self::PoolOutageEnded { pool, cause } => write!(f, " {pool} cause={cause}"),
             Self::SessionOpened { agent, session, replaced } => {
                 write!(f, " {agent} session={session}")?;
-                show(f, "replaced", replaced.as_ref())
+                write_optional(f, "replaced", replaced.as_ref())
             }
             Self::SessionEnded { agent, session } => write!(f, " {agent} session={session}"),
             Self::WaiterQueued { pool, waiter, job, request } => {
                 write!(f, " {pool} waiter={waiter} job={job}")?;
-                show(f, "request", request.as_ref())
+                write_optional(f, "request", request.as_ref())
             }
             Self::WaiterEnded { pool, waiter, request: _, end, waited } => {
                 write!(f, " {pool} waiter={waiter} {end} waited={waited}")
@@ -143,8 +143,8 @@ impl fmt::Display for Fact {
     }
 }
 
-/// Writes ` key=value` where there is a value.
-fn show<T: fmt::Display>(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&T>) -> fmt::Result {
+/// Writes ` key=value` if `value` is present.
+fn write_optional<T: fmt::Display>(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&T>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }
 
@@ -152,16 +152,16 @@ impl fmt::Display for WorkerMoved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |state: Option<StateKind>| state.map_or("-".to_owned(), |state| state.to_string());
         write!(f, " {} {} -> {}", self.worker, name(self.from), name(self.to))?;
-        show(f, "cause", self.cause.as_ref())?;
-        show(f, "reason", self.reason.as_ref())?;
-        show(f, "retired", self.retired.as_ref())?;
-        show(f, "verdict", self.verdict.as_ref())?;
-        show(f, "epoch", self.epoch.as_ref())?;
-        show(f, "job", self.job.as_ref())?;
-        show(f, "run", self.run.as_ref())?;
-        show(f, "attempt", self.attempt.as_ref())?;
+        write_optional(f, "cause", self.cause.as_ref())?;
+        write_optional(f, "reason", self.reason.as_ref())?;
+        write_optional(f, "retired", self.retired.as_ref())?;
+        write_optional(f, "verdict", self.verdict.as_ref())?;
+        write_optional(f, "epoch", self.epoch.as_ref())?;
+        write_optional(f, "job", self.job.as_ref())?;
+        write_optional(f, "run", self.run.as_ref())?;
+        write_optional(f, "attempt", self.attempt.as_ref())?;
         write!(f, " elapsed={}", self.elapsed)?;
-        show(f, "actor", self.actor.as_ref())
+        write_optional(f, "actor", self.actor.as_ref())
     }
 }
 
@@ -181,7 +181,7 @@ impl fmt::Display for Note {
             Self::NextOrdered { then, actor, .. } => write!(f, " then={then} actor={actor}"),
             Self::Declared { declared, job } => {
                 write!(f, " {declared}")?;
-                show(f, "job", job.as_ref())
+                write_optional(f, "job", job.as_ref())
             }
             Self::Fenced { jobs } => write!(f, " jobs={}", jobs.join(",")),
             Self::Flapping { outages } => write!(f, " outages={}", outages.join(",")),

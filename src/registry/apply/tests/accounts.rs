@@ -1,4 +1,4 @@
-//! Accounts: their bounds, and who may join where there is or was one.
+//! Tests the limits on accounts, and which join accounts can admit a removed agent.
 
 use super::Group;
 use crate::account::{Role, Scope};
@@ -24,7 +24,7 @@ pub(super) fn create(name: &str, role: Role) -> Command {
 }
 
 #[test]
-fn hosts_that_join_leave_room_for_other_accounts() {
+fn agent_accounts_leave_room_for_other_accounts() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let join = |number: usize| create(&format!("agents/agent-{number}"), Role::Agent);
@@ -41,7 +41,7 @@ fn hosts_that_join_leave_room_for_other_accounts() {
 }
 
 #[test]
-fn an_agent_that_was_removed_joins_by_no_older_account() {
+fn removed_agent_cannot_rejoin_with_older_join_account() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let (agent, old, new) = (AccountId::from("agents/a1"), AccountId::from("old"), AccountId::from("new"));
@@ -52,7 +52,7 @@ fn an_agent_that_was_removed_joins_by_no_older_account() {
     group.ok(create("old", Role::Join));
     group.ok(join(&old));
     group.now = 1_000;
-    // In one entry neither is older than the other.
+    // A join account created in the same entry as the removal does not count as older.
     let requests = [Command::RemoveAccount { account: agent.clone() }, create("new", Role::Join)];
     let results = group.apply(requests.map(Request::unmarked).into());
     assert!(results.iter().all(Result::is_ok), "{results:?}");
@@ -63,7 +63,7 @@ fn an_agent_that_was_removed_joins_by_no_older_account() {
 }
 
 #[test]
-fn an_account_may_name_the_beginning_of_the_longest_pool() {
+fn account_scope_allows_longest_pool_name_plus_wildcard() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
     let with = |bytes: usize| {

@@ -12,7 +12,7 @@ use crate::pool::PoolSpec;
 use crate::time::Millis;
 use crate::worker::{StateKind, WorkerState};
 
-/// The simulation advances by this much at a time.
+/// The time by which the simulation advances in each step.
 const STEP: Millis = Millis::secs(10);
 
 /// Changes a healthy receipt into one that shows a fault.
@@ -39,7 +39,7 @@ fn probed_spec() -> PoolSpec {
     spec
 }
 
-/// A pool whose agents report at once, and whose first `busy` workers get a job whenever they are free.
+/// A simulated pool whose agents report immediately, and whose first `busy` workers get a job whenever they are free.
 struct Simulation {
     group: Group,
     workers: usize,
@@ -76,7 +76,7 @@ impl Simulation {
         let name = format!("w{number}");
         if number < self.busy && self.group.kind(&name) == StateKind::Available {
             let epoch = self.group.lease(&name, &[]).unwrap();
-            self.group.give_back(&worker(&name), epoch, JobOutcome::Success).unwrap();
+            self.group.return_worker(&worker(&name), epoch, JobOutcome::Success).unwrap();
         }
         if self.group.kind(&name) == StateKind::Cleaning {
             let mut receipt = self.group.healthy_receipt(&name);
@@ -167,7 +167,7 @@ fn repeated_outages_spend_no_retries_probation_or_flaps() {
 }
 
 #[test]
-fn a_worker_that_fails_while_its_neighbors_pass_still_ends_with_an_operator() {
+fn worker_failing_while_others_pass_runs_out_of_retries() {
     for (workers, affected, fault) in [(3, 1, PROBE_FAILS), (4, 2, PROBE_FAILS), (1, 1, DISK_IS_FULL)] {
         let mut pool = Simulation::new(probed_spec(), workers, workers);
         pool.outage(Millis::hours(3), fault, affected);

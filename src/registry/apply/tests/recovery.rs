@@ -1,4 +1,4 @@
-//! Retries out of Maintenance: a worker that recovers and fails again must not begin anew for ever.
+//! Tests retries out of Maintenance, including that a worker which keeps recovering and failing is not retried forever.
 
 use super::*;
 use crate::event::Fact;
@@ -7,7 +7,7 @@ use crate::limits;
 use crate::plan::{CheckOutcome, CheckReceipt, Probe, ProbeAction};
 use crate::worker::WorkerState;
 
-/// A pool of one worker that gets one run to come clean.
+/// Creates a pool with one worker and a single cleaning attempt.
 fn group() -> Group {
     let mut spec = PoolSpec::default();
     spec.cleaning.attempts = 1;
@@ -17,40 +17,40 @@ fn group() -> Group {
     group
 }
 
-/// A job ends well, and the worker is found with files left behind. When it is tried again, if it is.
-fn fails(group: &mut Group, job: &str) -> Option<Millis> {
+/// Runs a successful job whose cleaning then finds leftover files. Returns the delay until the retry, if there is one.
+fn run_dirty_job(group: &mut Group, job: &str) -> Option<Millis> {
     let (id, epoch) = group.acquire(job);
-    group.give_back(&id, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
     let mut receipt = group.receipt("w1");
     let files = receipt.steps.iter_mut().find(|step| &*step.name == "files").expect("the default plan has it");
     files.observed = false;
     group.report_with("w1", receipt).expect("the run is open");
-    let WorkerState::Maintenance(rests) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
-    rests.retry_at.map(|at| at.since(LogTime(group.now)))
+    let WorkerState::Maintenance(maintenance) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
+    maintenance.retry_at.map(|at| at.since(LogTime(group.now)))
 }
 
 #[test]
-fn a_worker_that_is_dirty_after_every_job_does_not_begin_anew_for_ever() {
+fn recovery_does_not_reset_backoff_of_repeatedly_dirty_worker() {
     let mut group = group();
-    let first = fails(&mut group, "j1").expect("it is retried");
+    let first = run_dirty_job(&mut group, "j1").expect("it is retried");
     group.wait(first);
     group.report("w1");
-    let second = fails(&mut group, "j2");
+    let second = run_dirty_job(&mut group, "j2");
     assert_ne!(second, Some(first), "it recovered and failed at once, and is treated as if it had never failed");
 }
 
 #[test]
-fn the_waits_double_to_an_hour_before_an_operator_is_asked() {
+fn retry_delays_double_to_an_hour_and_then_stop() {
     let mut group = group();
-    let mut waits = fails(&mut group, "j1").into_iter().collect::<Vec<_>>();
+    let mut waits = run_dirty_job(&mut group, "j1").into_iter().collect::<Vec<_>>();
     while let Some(last) = waits.last().copied() {
         group.wait(last);
         let mut receipt = group.receipt("w1");
         receipt.measures.disk_free_bytes = Some(1);
         group.report_with("w1", receipt).expect("the run is open");
-        let WorkerState::Maintenance(rests) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
-        let Some(at) = rests.retry_at else {
-            assert_eq!(rests.given_up, Some(NoRetryReason::RetriesSpent));
+        let WorkerState::Maintenance(maintenance) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
+        let Some(at) = maintenance.retry_at else {
+            assert_eq!(maintenance.given_up, Some(NoRetryReason::RetriesSpent));
             break;
         };
         waits.push(at.since(LogTime(group.now)));
@@ -58,7 +58,7 @@ fn the_waits_double_to_an_hour_before_an_operator_is_asked() {
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60].map(Millis::mins));
 }
 
-/// A pool with a probe. The receipts of this group have none, so it fails.
+/// Returns the settings of a pool with one probe. The fixture's receipts omit probes, so it always fails.
 fn with_probe() -> PoolSpec {
     let mut spec = PoolSpec::default();
     spec.cleaning.attempts = 1;
@@ -75,7 +75,7 @@ fn with_probe() -> PoolSpec {
 }
 
 #[test]
-fn only_what_the_present_settings_ask_for_counts_against_a_probe() {
+fn only_runs_with_current_settings_count_against_a_probe() {
     for (share_permille, changed, counted) in [(500, false, 1), (500, true, 0), (0, false, 0)] {
         let mut spec = with_probe();
         spec.breaker.share_permille = share_permille;
@@ -93,7 +93,7 @@ fn only_what_the_present_settings_ask_for_counts_against_a_probe() {
 }
 
 #[test]
-fn who_is_silent_is_in_maintenance_for_more_than_a_probe() {
+fn disconnected_worker_is_not_retried_for_suspended_probe() {
     let mut group = Group::new(with_probe());
     let session = group.open(&[("w1", Labels::new())]);
     group.report("w1");
@@ -103,20 +103,20 @@ fn who_is_silent_is_in_maintenance_for_more_than_a_probe() {
 }
 
 #[test]
-fn of_a_probe_that_is_named_twice_the_worse_word_counts() {
+fn worse_result_of_duplicate_probe_counts() {
     let mut group = Group::new(with_probe());
     group.open(&[("w1", Labels::new())]);
     let check = |outcome| CheckReceipt { name: "db".into(), outcome, took: Millis(1), evidence: Evidence::default() };
     let checks = [CheckOutcome::Passed, CheckOutcome::Failed].map(check).into();
     let receipt = Receipt { checks, ..group.receipt("w1") };
-    group.report_with("w1", receipt).expect("it is accepted as bad news");
+    group.report_with("w1", receipt).expect("a failing receipt is accepted");
     assert_eq!(group.kind("w1"), StateKind::Maintenance);
 }
 
 #[test]
 fn workers_of_a_suspended_probe_are_retried_in_bounded_entries() {
     let mut group = Group::new(with_probe());
-    // More than half of so many are more than one answer of `due`.
+    // Use enough workers that half of them exceed what one call of `due` returns.
     let names: Vec<_> = (0..2 * limits::DUE_MAX + 20).map(|number| format!("w{number}")).collect();
     let workers: Vec<_> = names.iter().map(|name| (name.as_str(), Labels::new())).collect();
     group.checked = false;

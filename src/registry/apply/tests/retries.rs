@@ -1,5 +1,5 @@
-//! Requests that are sent again: every retry has the first answer and its revision, and copies that were turned away
-//! without an answer leave at most one to be done.
+//! Tests retried requests. Every retry gets the original response and its revision, and a request whose earlier copies
+//! were rejected without a record executes at most once.
 
 use super::{Group, acquire, named, numbered, worker};
 use crate::command::{Command, Operation};
@@ -19,13 +19,13 @@ fn retry(mark: &RequestMark) -> RequestMark {
     RequestMark { retry: true, ..mark.clone() }
 }
 
-/// How often the last entries lent a worker.
+/// Returns the number of leases granted so far.
 fn leases(group: &Group) -> u64 {
-    group.state.statistics(&"ci".into()).map_or(0, |figures| figures.leases)
+    group.state.statistics(&"ci".into()).map_or(0, |statistics| statistics.leases)
 }
 
 #[test]
-fn a_retry_names_the_revision_of_the_first_answer() {
+fn retry_reports_revision_of_original_response() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     let receipt = group.receipt("w1");
@@ -74,12 +74,12 @@ fn a_retry_names_the_revision_of_the_first_answer() {
 }
 
 #[test]
-fn a_retried_return_and_a_lease_that_has_ended_name_the_first_revision() {
+fn retries_after_lease_end_report_original_revision() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
-    let asked = retry(&numbered(&group, 1, 0));
-    let Ok(Outcome::Granted(grant)) = group.marked(asked.clone(), acquire("j1", Millis(0))) else {
+    let request_mark = retry(&numbered(&group, 1, 0));
+    let Ok(Outcome::Granted(grant)) = group.marked(request_mark.clone(), acquire("j1", Millis(0))) else {
         panic!("it is free")
     };
     let granted = group.state.revision();
@@ -98,13 +98,13 @@ fn a_retried_return_and_a_lease_that_has_ended_name_the_first_revision() {
     group.reload();
     assert_eq!(group.marked(returned, back), first);
     assert_eq!(group.repeated.get(&0), Some(&returned_at));
-    let over = group.marked(asked, acquire("j1", Millis(0)));
+    let over = group.marked(request_mark, acquire("j1", Millis(0)));
     assert_eq!(over.expect_err("it was returned").code(), RefusalCode::LeaseEnded);
     assert_eq!(group.repeated.get(&0), Some(&granted), "the first answer stands beside what followed");
 }
 
 #[test]
-fn several_requests_of_one_entry_are_told_apart() {
+fn only_retries_in_an_entry_are_marked_as_repeated() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
@@ -120,8 +120,8 @@ fn several_requests_of_one_entry_are_told_apart() {
     assert_eq!(group.repeated, [(1, first)].into());
 }
 
-/// Asks until it is answered, and then again: one lease, whatever was said before.
-fn is_done_once(group: &mut Group, mark: &RequestMark) {
+/// Sends a request and then further copies of it, and asserts that exactly one lease is granted.
+fn assert_executes_once(group: &mut Group, mark: &RequestMark) {
     let before = leases(group);
     let first = group.marked(retry(mark), acquire("j1", Millis(0)));
     assert!(matches!(first, Ok(Outcome::Granted(_))), "{first:?}");
@@ -140,7 +140,7 @@ fn ready() -> Group {
 }
 
 #[test]
-fn a_copy_turned_away_while_replicas_disagree_leaves_the_request_to_be_done_once() {
+fn request_refused_during_divergence_executes_once_on_retry() {
     let mut group = ready();
     group.now += limits::DIGEST_MARK_EVERY.0;
     group.ok(Command::Tick);
@@ -156,11 +156,11 @@ fn a_copy_turned_away_while_replicas_disagree_leaves_the_request_to_be_done_once
         assert_eq!((leases(&group), group.state.outcomes_count()), (0, 0), "it says that nothing happened");
     }
     report(&mut group, 3, 1);
-    is_done_once(&mut group, &asked);
+    assert_executes_once(&mut group, &asked);
 }
 
 #[test]
-fn a_copy_turned_away_before_bootstrap_leaves_no_trace() {
+fn request_refused_before_bootstrap_is_not_recorded() {
     let mut group = Group::empty();
     let asked = retry(&numbered(&group, 1, 0));
     let digest = group.state.digest();
@@ -171,7 +171,7 @@ fn a_copy_turned_away_before_bootstrap_leaves_no_trace() {
 }
 
 #[test]
-fn a_copy_turned_away_for_want_of_room_leaves_the_request_to_be_done_once() {
+fn request_refused_for_full_table_executes_once_on_retry() {
     let mut group = ready();
     group.checked = false;
     let seqs = limits::OUTCOMES_PER_CLIENT_MAX as u64;
@@ -188,11 +188,11 @@ fn a_copy_turned_away_for_want_of_room_leaves_the_request_to_be_done_once() {
         assert_eq!(full.expect_err("there is no room").code(), RefusalCode::TooManyOutcomes);
         assert_eq!(leases(&group), 0);
     }
-    is_done_once(&mut group, &RequestMark { answered_below: 10, ..asked });
+    assert_executes_once(&mut group, &RequestMark { answered_below: 10, ..asked });
 }
 
 #[test]
-fn a_copy_whose_window_is_too_long_leaves_the_request_to_be_done_once() {
+fn request_refused_for_long_window_executes_once_on_retry() {
     let mut group = ready();
     let asked = RequestMark { not_after: LogTime(0) + Millis::mins(15), ..named(&group, "early", 0) };
     for copy in [asked.clone(), retry(&asked)] {
@@ -201,14 +201,14 @@ fn a_copy_whose_window_is_too_long_leaves_the_request_to_be_done_once() {
     }
     assert_eq!(group.state.outcomes_count(), 0, "its row would have to live as long");
     group.now = Millis::mins(5).0;
-    is_done_once(&mut group, &asked);
+    assert_executes_once(&mut group, &asked);
 }
 
 #[test]
-fn a_cancel_turned_away_is_not_recorded_as_refused() {
+fn cancellation_with_long_window_is_not_recorded() {
     let mut group = ready();
     let asked = named(&group, "cancel", 0);
-    // Until then, what is cancelled would have to be remembered: longer than anything is.
+    // The cancellation would have to be stored until this time, which exceeds the longest window.
     let until = group.state.log_time() + Millis::mins(15);
     let cancel = || Command::CancelAcquire { request: RequestId::Named("early".into()), not_after: until };
     for copy in [asked.clone(), retry(&asked)] {
@@ -227,7 +227,7 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
     let mut group = ready();
     let first = named(&group, "r", 0);
     let granted = group.marked(first.clone(), acquire("j1", Millis(0)));
-    // Renewed, so that the row is kept for the retry's sake alone.
+    // Renew the lease, so that only the retry keeps the row alive.
     let Ok(Outcome::Granted(Grant { worker, epoch, .. })) = granted else { panic!("a worker is free") };
     group
         .ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret: SecretHash([1; 32]), ttl: None }] });
@@ -249,10 +249,10 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
 }
 
 #[test]
-fn a_refused_return_is_told_each_time_what_superseded_it() {
+fn retried_refusal_of_return_keeps_its_details() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
-    group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     let (secret, outcome) = (SecretHash([1; 32]), JobOutcome::Success);
     let back = Command::BeginReturn { worker: id.clone(), job: "j1".into(), epoch, secret, outcome, exit_code: None };
     let stale = Command::BeginReturn {
@@ -268,12 +268,12 @@ fn a_refused_return_is_told_each_time_what_superseded_it() {
     let at = group.state.revision();
     assert!(matches!(&answers[0], Err(Refusal::LeaseEnded { end: Some(_), .. })), "{answers:?}");
     assert!(matches!(&answers[1], Err(Refusal::StaleLease { .. })), "{answers:?}");
-    // The worker goes on and forgets that lease.
+    // Run further leases, so that the worker no longer has the record of the first.
     let cleaned = if group.kind("w1") == StateKind::Cleaning { "w1" } else { "w2" };
     group.report(cleaned);
     for job in ["j2", "j3"] {
         let (id, epoch) = group.acquire(job);
-        group.give_back(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+        group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     }
     group.reload();
     for ((mark, command), answer) in asked.iter().zip(&answers) {

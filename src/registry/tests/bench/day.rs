@@ -1,4 +1,4 @@
-//! A day of a CI fleet with 50 workers, from midnight, by a seed.
+//! Generates one day of jobs, starting at midnight, for a CI fleet with 50 workers. The jobs are determined by a seed.
 //!
 //! | team | jobs |
 //! |---|---|
@@ -22,12 +22,12 @@ pub(crate) const WORKERS: [(&str, u64); 3] = [("std", 36), ("gpu", 4), ("arm", 1
 const X86: &[&str] = &["std", "gpu"];
 const ANY: &[&str] = &["std", "gpu", "arm"];
 
-/// Above 0, up to 1.
+/// Returns a uniform random number in the range (0, 1].
 fn unit(rng: &mut Rng) -> f64 {
     (rng.below(1 << 32) + 1) as f64 / (1_u64 << 32) as f64
 }
 
-/// Log-normal around a median.
+/// Returns a job duration drawn from a log-normal distribution with this median.
 pub(crate) fn length(rng: &mut Rng, median: u64, spread: f64) -> u64 {
     let normal = (-2.0 * unit(rng).ln()).sqrt() * (std::f64::consts::TAU * unit(rng)).cos();
     (((normal * spread).exp() * median as f64) as u64).max(15)
@@ -37,8 +37,8 @@ pub(crate) fn between(rng: &mut Rng, from: u64, until: u64) -> u64 {
     from + rng.below(until - from)
 }
 
-/// When a pipeline comes: in the minutes after one of two times, or at any time of the working day.
-fn pushed(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
+/// Returns a pipeline's arrival time, either shortly after one of two peaks or at any time of the working day.
+fn pipeline_arrival(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
     if !rng.chance(350) {
         return between(rng, 8 * HOUR, 18 * HOUR + 30 * MIN);
     }
@@ -50,11 +50,11 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
     let mut add =
         |team, (at, takes), kinds, priority| jobs.push(Job { priority, ..Job::of(team, at, takes).on(kinds) });
     for _ in 0..330 {
-        let at = pushed(rng, [9 * HOUR, 13 * HOUR + 30 * MIN]);
+        let at = pipeline_arrival(rng, [9 * HOUR, 13 * HOUR + 30 * MIN]);
         (0..between(rng, 2, 9)).for_each(|_| add("web", (at + rng.below(5), length(rng, 4 * MIN, 0.6)), X86, 5));
     }
     for _ in 0..110 {
-        let at = pushed(rng, [9 * HOUR, 14 * HOUR]);
+        let at = pipeline_arrival(rng, [9 * HOUR, 14 * HOUR]);
         for _ in 0..between(rng, 1, 6) {
             let kinds = if rng.chance(500) { &["arm"] } else { ANY };
             add("mobile", (at + rng.below(5), length(rng, 9 * MIN, 0.6)), kinds, 5);
@@ -76,17 +76,18 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
     jobs
 }
 
-/// The median and the longest wait of a team's jobs that came from 8:00 to 19:00.
+/// Returns the median and the longest wait of a team's jobs that arrived between 8:00 and 19:00.
 pub(crate) fn waits(farm: &Farm, team: &str) -> (u64, u64) {
     farm.waits(|job| job.team() == team && (8 * HOUR..19 * HOUR).contains(&job.at))
 }
 
-/// Of these jobs, those that waited for more than a minute: how many there were, and how many of them were told between half and twice
-/// their wait when they came.
-pub(crate) fn told_well(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
-    let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.told)));
+/// Counts the selected jobs that waited for more than a minute, and how many of them got an initial estimate within a
+/// factor of two of their actual wait.
+pub(crate) fn estimate_accuracy(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
+    let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.estimated_wait)));
     let long: Vec<_> = waited.filter(|(waited, _)| *waited > MIN).collect();
-    let is_near =
-        |(waited, told): &&(u64, Option<u64>)| told.is_some_and(|told| told * 2 >= *waited && told <= waited * 2);
+    let is_near = |(waited, estimated_wait): &&(u64, Option<u64>)| {
+        estimated_wait.is_some_and(|estimated_wait| estimated_wait * 2 >= *waited && estimated_wait <= waited * 2)
+    };
     (long.len(), long.iter().filter(is_near).count())
 }

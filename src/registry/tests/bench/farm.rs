@@ -1,6 +1,7 @@
-//! A pool at work on the real registry, second by second: jobs come, wait, run, renew, make way and come again; workers are cleaned.
+//! Simulates a pool on the real registry, one second at a time. Jobs arrive, wait, run, renew, and are preempted and
+//! requeued, and workers are cleaned.
 //!
-//! For tests and benchmarks of who gets the next worker. What it knows of grants and ends it has from events.
+//! Tests and benchmarks of scheduling use it. It learns of grants and lease ends only from events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +21,13 @@ use remuda_registry::{
 
 use super::receipt;
 
-/// Seconds between two renewals of a lease.
-const RENEW_EVERY: u64 = 10;
-/// Seconds that a cleaning takes.
-const CLEANING: u64 = 3;
+/// The interval between renewals of a lease, in seconds.
+const RENEW_INTERVAL_SECS: u64 = 10;
+/// The duration of a cleaning, in seconds.
+const CLEANING_SECS: u64 = 3;
 const SECRET: SecretHash = SecretHash([7; 32]);
 
-/// A job, and what became of it. Times are seconds.
+/// A simulated job and its history. All times are in seconds.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Job {
     pub(crate) at: u64,
@@ -37,16 +38,16 @@ pub(crate) struct Job {
     pub(crate) priority: u32,
     pub(crate) count: u32,
     pub(crate) waiter: Option<WaiterId>,
-    /// Each time that it got its workers.
+    /// The times at which the job got its workers.
     pub(crate) starts: Vec<u64>,
-    /// Each time that it had to give them up.
+    /// The times at which the job was preempted.
     pub(crate) made_way: Vec<u64>,
-    /// The wait that it was told to expect when it came.
-    pub(crate) told: Option<u64>,
+    /// The wait that the registry estimated when the job arrived.
+    pub(crate) estimated_wait: Option<u64>,
 }
 
 impl Job {
-    /// Of a team, for one worker of any kind.
+    /// Creates a team's job that needs one worker of any kind.
     pub(crate) fn of(team: &str, at: u64, takes: u64) -> Self {
         Self { at, takes, labels: [("team".into(), team.into())].into(), count: 1, ..Self::default() }
     }
@@ -56,7 +57,7 @@ impl Job {
         self
     }
 
-    /// For a worker of one of these kinds.
+    /// Restricts the job to workers of these kinds.
     pub(crate) fn on(self, kinds: &[&str]) -> Self {
         Self { selector: among("kind", kinds), ..self }
     }
@@ -65,19 +66,19 @@ impl Job {
         self.labels.get("team").map_or("", |team| team)
     }
 
-    /// Until it first got a worker.
+    /// Returns how long the job waited for its first grant, or `None` if it has had none.
     pub(crate) fn waited(&self) -> Option<u64> {
         Some(self.starts.first()? - self.at)
     }
 }
 
-/// `key in (values)`.
+/// Builds the selector `key in (values)`.
 pub(crate) fn among(key: &str, values: &[&str]) -> Selector {
     let condition = Condition::In(values.iter().map(|value| Arc::from(*value)).collect());
     Selector::new(vec![Requirement { key: key.into(), condition }])
 }
 
-/// The settings of a pool that is shared like this, and in which no job is blamed for anything.
+/// Returns the settings of a pool with this sharing configuration and quarantine disabled.
 pub(crate) fn spec(sharing: Sharing) -> PoolSpec {
     let mut spec = PoolSpec { priority_max: 1_000, ..PoolSpec::default() };
     spec.placement.sharing = sharing;
@@ -89,28 +90,28 @@ pub(crate) fn pool() -> PoolId {
     PoolId::from("ci")
 }
 
-/// Is called with the state and the events after each entry.
+/// A callback that receives the state and the events after each entry.
 type Watch = dyn FnMut(&State, &[Event]);
 
-/// The pool `ci`, its jobs and its clock.
+/// A simulation of the pool `ci`, with its jobs and its clock.
 pub(crate) struct Farm {
     pub(crate) state: State,
     pub(crate) now: u64,
-    /// The id of a job is its position.
+    /// All jobs. A job's ID is its index.
     pub(crate) jobs: Vec<Job>,
     pub(crate) watch: Box<Watch>,
-    /// Jobs that come are told what to expect.
-    pub(crate) tells: bool,
-    /// Seconds of workers that were free while somebody waited.
+    /// Whether to record a wait estimate for each arriving job.
+    pub(crate) record_estimates: bool,
+    /// The total worker-seconds for which workers were free while jobs waited.
     pub(crate) free: u64,
-    /// What is to happen, by its second.
-    plan: BTreeSet<(u64, Next)>,
+    /// The scheduled actions, ordered by time.
+    plan: BTreeSet<(u64, Action)>,
     kinds: Vec<(String, u64)>,
     incarnation: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Next {
+enum Action {
     Renew(WorkerId, Token),
     Return(WorkerId, Token),
     Report(WorkerId, Token),
@@ -118,14 +119,15 @@ enum Next {
 }
 
 impl Farm {
-    /// So many clean workers of each kind, named `KIND-NUMBER`. Each kind has an agent and a host of its name.
+    /// Creates a pool with the given number of clean workers of each kind, named `KIND-NUMBER`. Each kind has its own
+    /// agent and host, named after it.
     pub(crate) fn new(spec: PoolSpec, kinds: &[(&str, u64)]) -> Self {
         let mut farm = Self {
             state: State::new(),
             now: 0,
             jobs: Vec::new(),
             watch: Box::new(|_, _| {}),
-            tells: false,
+            record_estimates: false,
             free: 0,
             plan: BTreeSet::new(),
             kinds: kinds.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect(),
@@ -138,12 +140,12 @@ impl Farm {
         for (kind, _) in kinds {
             farm.connect(kind, kind);
         }
-        // Past the grace of the first leader.
+        // Run past the first leader's grace period.
         farm.run_until(10);
         farm
     }
 
-    /// The agent of a kind opens a session, and says that its workers are of the kind `label`.
+    /// Opens a session for the agent of `kind`, which reports its workers with the kind `label`.
     pub(crate) fn connect(&mut self, kind: &str, label: &str) {
         let count = self.kinds.iter().find(|(name, _)| name == kind).expect("there is such a kind").1;
         let presence = |number| WorkerPresence {
@@ -168,10 +170,10 @@ impl Farm {
         })));
     }
 
-    /// Adds a job that comes at its time, or at once where that has passed. Returns its number.
+    /// Schedules a job for its arrival time, or for the next second if that has passed. Returns the job's index.
     pub(crate) fn add(&mut self, mut job: Job) -> usize {
         job.at = job.at.max(self.now + 1);
-        self.plan.insert((job.at, Next::Acquire(self.jobs.len())));
+        self.plan.insert((job.at, Action::Acquire(self.jobs.len())));
         self.jobs.push(job);
         self.jobs.len() - 1
     }
@@ -183,7 +185,7 @@ impl Farm {
     pub(crate) fn run_until(&mut self, end: u64) {
         while self.now < end {
             self.now += 1;
-            let later = self.plan.split_off(&(self.now + 1, Next::Renew(WorkerId::new("", ""), Token(0))));
+            let later = self.plan.split_off(&(self.now + 1, Action::Renew(WorkerId::new("", ""), Token(0))));
             let planned: Vec<_> = std::mem::replace(&mut self.plan, later).into_iter().map(|(_, next)| next).collect();
             let mut commands = vec![Command::Tick];
             commands.extend(planned.iter().filter_map(|next| self.command(next)));
@@ -194,7 +196,7 @@ impl Farm {
             if !pending.is_empty() {
                 self.entry(pending);
             }
-            self.tell(&planned);
+            self.estimate_waits(&planned);
             let counts = self.state.pool_counts(&pool()).unwrap_or_default();
             self.free += if counts.waiting > 0 { counts.by_state[StateKind::Available as usize] } else { 0 };
         }
@@ -208,7 +210,7 @@ impl Farm {
         self.entry(vec![command]).remove(0)
     }
 
-    /// The acquire of a job.
+    /// Builds the acquire command for a job.
     pub(crate) fn acquire(&self, number: usize, wait: Millis) -> Command {
         let Job { labels, selector, name, priority, count, .. } = self.jobs[number].clone();
         let (job, holder) = (number.to_string().into(), "farm".into());
@@ -221,7 +223,7 @@ impl Farm {
         }
     }
 
-    /// The whole queue in the order of its places.
+    /// Returns all waiters in queue order.
     pub(crate) fn queue(&self) -> Vec<Wanting> {
         let count = |job: &str| self.jobs[job.parse::<usize>().expect("jobs are numbered")].count;
         let mut queue: Vec<_> =
@@ -230,7 +232,7 @@ impl Farm {
         queue
     }
 
-    /// How these jobs stand, as far as they wait.
+    /// Returns the queue status of those of `jobs` that are waiting.
     pub(crate) fn standings(&self, jobs: &[usize]) -> Vec<(usize, Standing)> {
         let queue = self.queue();
         let position =
@@ -239,35 +241,36 @@ impl Farm {
         jobs.into_iter().zip(self.state.outlook(&pool()).standings(&queue, positions.into_iter())).collect()
     }
 
-    fn tell(&mut self, planned: &[Next]) {
-        let came = planned.iter().filter_map(|next| if let Next::Acquire(job) = next { Some(*job) } else { None });
-        let came: Vec<_> = came.filter(|job| self.tells && self.jobs[*job].starts.is_empty()).collect();
-        if !came.is_empty() {
-            for (job, standing) in self.standings(&came) {
-                self.jobs[job].told = standing.expected.map(|wait| wait.0 / 1_000);
+    fn estimate_waits(&mut self, planned: &[Action]) {
+        let arrived = planned.iter().filter_map(|next| if let Action::Acquire(job) = next { Some(*job) } else { None });
+        let arrived: Vec<_> =
+            arrived.filter(|job| self.record_estimates && self.jobs[*job].starts.is_empty()).collect();
+        if !arrived.is_empty() {
+            for (job, standing) in self.standings(&arrived) {
+                self.jobs[job].estimated_wait = standing.expected.map(|wait| wait.0 / 1_000);
             }
         }
     }
 
-    /// None where the lease or run that it is about is over.
-    fn command(&mut self, next: &Next) -> Option<Command> {
+    /// Builds the command for a scheduled action, or returns `None` if its lease or run has ended.
+    fn command(&mut self, next: &Action) -> Option<Command> {
         let (id, token) = match next {
-            Next::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
-            Next::Renew(id, token) | Next::Return(id, token) | Next::Report(id, token) => (id, *token),
+            Action::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
+            Action::Renew(id, token) | Action::Return(id, token) | Action::Report(id, token) => (id, *token),
         };
         let (row, worker) = (self.state.worker(id).filter(|row| row.token == token)?, id.clone());
         Some(match next {
-            Next::Return(..) => {
+            Action::Return(..) => {
                 let (job, outcome) = (row.lease()?.job.clone(), JobOutcome::Success);
                 Command::BeginReturn { worker, job, epoch: token, secret: SECRET, outcome, exit_code: Some(0) }
             }
-            Next::Report(..) => {
+            Action::Report(..) => {
                 let generation = row.cleaning()?.generation;
                 let receipt = receipt::clean(&self.state.settings(&pool(), generation)?.plan, generation).into();
                 Command::CompleteCleaning { worker, run: token, session: row.session?, receipt }
             }
-            Next::Renew(..) | Next::Acquire(_) => {
-                self.plan.insert((self.now + RENEW_EVERY, next.clone()));
+            Action::Renew(..) | Action::Acquire(_) => {
+                self.plan.insert((self.now + RENEW_INTERVAL_SECS, next.clone()));
                 Command::RenewLeases { renewals: vec![Renewal { worker, epoch: token, secret: SECRET, ttl: None }] }
             }
         })
@@ -278,7 +281,7 @@ impl Farm {
         let frame = Frame { term: 1, stamp: LogTime(stamp), wall_ms: stamp, gap: false, requests };
         let revision = Revision(self.state.revision().0 + 1);
         let applied = apply(&mut self.state, revision, 1, &frame);
-        applied.events.iter().for_each(|event| self.hear(event));
+        applied.events.iter().for_each(|event| self.handle_event(event));
         (self.watch)(&self.state, &applied.events);
         if self.state.changes_count() > 10_000 {
             drop(self.state.take_changes());
@@ -286,7 +289,7 @@ impl Farm {
         applied.results
     }
 
-    fn hear(&mut self, event: &Event) {
+    fn handle_event(&mut self, event: &Event) {
         let number = |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("jobs are numbered");
         let moved = match &event.fact {
             Fact::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
@@ -295,22 +298,23 @@ impl Farm {
         };
         let (worker, now) = (moved.worker.clone(), self.now);
         if let Some(run) = moved.run.filter(|_| moved.to == Some(StateKind::Cleaning)) {
-            self.plan.insert((now + CLEANING, Next::Report(worker.clone(), run)));
+            self.plan.insert((now + CLEANING_SECS, Action::Report(worker.clone(), run)));
         }
         let Some((number, epoch)) = moved.job.as_ref().map(number).zip(moved.epoch) else { return };
         let job = &mut self.jobs[number];
         let is_running = job.starts.len() > job.made_way.len();
         if moved.step == Some(Step::Acquire) {
             job.starts.extend((!is_running).then_some(now));
-            self.plan.insert((now + job.takes.max(1), Next::Return(worker.clone(), epoch)));
-            self.plan.insert((now + 1, Next::Renew(worker, epoch)));
+            self.plan.insert((now + job.takes.max(1), Action::Return(worker.clone(), epoch)));
+            self.plan.insert((now + 1, Action::Renew(worker, epoch)));
         } else if moved.step == Some(Step::EndLease) && moved.actor.as_deref() == Some(MAKE_WAY_ACTOR) && is_running {
             job.made_way.push(now);
-            self.plan.insert((now + 1, Next::Acquire(number)));
+            self.plan.insert((now + 1, Action::Acquire(number)));
         }
     }
 
-    /// The median and the longest wait of some jobs. One that has no worker yet has waited until now.
+    /// Returns the median and the longest wait of the selected jobs. A job that is still waiting counts with its wait
+    /// so far.
     pub(crate) fn waits(&self, of: impl Fn(&Job) -> bool) -> (u64, u64) {
         let waited = |job: &Job| job.waited().unwrap_or(self.now.saturating_sub(job.at));
         let mut waits: Vec<_> = self.jobs.iter().filter(|job| of(job)).map(waited).collect();
@@ -318,7 +322,7 @@ impl Farm {
         (waits[waits.len() / 2], waits[waits.len() - 1])
     }
 
-    /// How much of the pool's time between two seconds each team had, in per cent.
+    /// Returns each team's share of the pool's worker time between `from` and `until`, in percent.
     pub(crate) fn shares(&self, from: u64, until: u64) -> BTreeMap<&str, u64> {
         let mut had = BTreeMap::<_, u64>::new();
         for job in &self.jobs {

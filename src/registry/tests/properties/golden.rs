@@ -1,11 +1,9 @@
-//! Golden logs: the log of each release, which every later one must replay to the same digests.
+//! Golden logs: each release has a recorded log, which every later release must replay to the same digests.
 //!
-//! A file is one line per entry: revision, term, the state's digest after it, and the frame in hexadecimal, or the voters
-//! of a membership. This release's is written by `make golden`, from random commands of which every kind is in it, with a
-//! step to each feature level. Once released it is never written again, and what apply does differently then needs a higher
-//! feature level.
-//!
-//! Never here: what a log should do; the properties and scripts say that.
+//! A file has one line per entry: the revision, the term, the state's digest after the entry, and either the frame in
+//! hexadecimal or the voters of a membership. `make golden` writes the current release's file from random commands,
+//! covering every kind of command and every feature level. A released file is never rewritten, so any later change to
+//! the behavior of `apply` needs a higher feature level.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -17,26 +15,27 @@ use crate::bench::Content;
 use crate::chaos::Chaos;
 use crate::kinds;
 
-/// Set to write this release's file anew.
-const WRITE: &str = "REMUDA_WRITE_GOLDEN";
-/// The run that is kept.
+/// The environment variable that makes the test rewrite the current release's log.
+const WRITE_ENV_VAR: &str = "REMUDA_WRITE_GOLDEN";
+/// The seed of the recorded run.
 const SEED: u64 = 1;
-/// Commands at least: enough for lives from registration to retirement, few enough for a file of some hundred kilobytes.
+/// The minimum number of commands. It covers worker lifecycles from registration to retirement, and keeps the file to a
+/// few hundred kilobytes.
 const COMMANDS_MIN: usize = 1_000;
-/// And at most, until every kind was accepted.
+/// The maximum number of commands to generate while waiting for every kind to be accepted.
 const COMMANDS_MAX: usize = 10_000;
-/// Before the voters of a membership.
-const VOTERS: &str = "voters:";
+/// The prefix that marks a membership entry in the file.
+const VOTERS_PREFIX: &str = "voters:";
 
 fn package() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is").into()
 }
 
-fn folder() -> PathBuf {
+fn golden_dir() -> PathBuf {
     package().join("tests/golden")
 }
 
-/// Whether this version is among those in `tests/releases`.
+/// Returns `true` if this version is listed in `tests/releases`.
 fn is_released(version: &str) -> bool {
     let list = fs::read_to_string(package().join("../../tests/releases")).expect("the list of releases can be read");
     list.lines().any(|line| line.split_whitespace().nth(1) == Some(version))
@@ -54,48 +53,49 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
     pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
-/// What an entry holds, as a word.
-fn word(content: &Content) -> String {
+/// Formats an entry's payload as one field of a line.
+fn format_content(content: &Content) -> String {
     match content {
         Content::Frame(bytes) => hex(bytes),
         Content::Membership(voters) => {
-            VOTERS.to_owned() + &voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+            VOTERS_PREFIX.to_owned() + &voters.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
         }
     }
 }
 
-fn content(word: &str) -> Option<Content> {
-    let Some(voters) = word.strip_prefix(VOTERS) else { return bytes(word).map(Content::Frame) };
+fn content(field: &str) -> Option<Content> {
+    let Some(voters) = field.strip_prefix(VOTERS_PREFIX) else { return bytes(field).map(Content::Frame) };
     voters.split(',').map(|voter| Some(ReplicaId(voter.parse().ok()?))).collect::<Option<_>>().map(Content::Membership)
 }
 
-/// Replays a log and gives it back as its lines should be.
-fn replayed(log: &[(u64, u64, Content)]) -> Result<String, String> {
+/// Replays a log and returns it in the file format, with the resulting digests.
+fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
     let (mut state, mut text) = (State::new(), String::new());
     for (revision, term, content) in log {
         content.apply(&mut state, *revision, *term).map_err(|error| format!("revision {revision}: {error}"))?;
-        writeln!(text, "{revision} {term} {} {}", state.digest(), word(content)).expect("a string takes all text");
+        writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content))
+            .expect("a string takes all text");
     }
     state.check()?;
     Ok(text)
 }
 
-/// The entries of a file.
-fn parsed(text: &str) -> Option<Vec<(u64, u64, Content)>> {
+/// Parses the entries of a golden log, or returns `None` if it is malformed.
+fn parse_log(text: &str) -> Option<Vec<(u64, u64, Content)>> {
     let entry = |line: &str| {
-        let mut words = line.split(' ');
-        let (revision, term) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        Some((revision, term, content(words.nth(1)?)?))
+        let mut fields = line.split(' ');
+        let (revision, term) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        Some((revision, term, content(fields.nth(1)?)?))
     };
     text.lines().map(entry).collect()
 }
 
-/// A log in which every kind of command was accepted.
-fn written() -> String {
+/// Generates a log in which every kind of command was accepted.
+fn generate_log() -> String {
     let mut chaos = Chaos::new(SEED);
-    // These take a crowd, whose thousands of commands would be most of the file.
+    // These commands need thousands of waiters, which would make up most of the file.
     let crowded = ["EmptyPool", "GrantOwed"];
-    let wanted = || kinds::floors().filter(|(kind, least)| *least > 0 && !crowded.contains(kind));
+    let wanted = || kinds::floors().filter(|(kind, min)| *min > 0 && !crowded.contains(kind));
     let lacks = |chaos: &Chaos| wanted().any(|(kind, _)| !chaos.accepted.contains_key(kind));
     for number in 0.. {
         if number >= COMMANDS_MIN && !lacks(&chaos) {
@@ -107,13 +107,13 @@ fn written() -> String {
         }
         chaos.step();
     }
-    replayed(&chaos.bench.log).expect("what was applied a moment ago can be replayed")
+    replay(&chaos.bench.log).expect("what was applied a moment ago can be replayed")
 }
 
 #[test]
-fn a_log_with_a_step_to_each_feature_level_replays_to_its_digests() {
-    let text = written();
-    let log = parsed(&text).expect("it was written a moment ago");
+fn log_spanning_all_feature_levels_replays_to_its_digests() {
+    let text = generate_log();
+    let log = parse_log(&text).expect("it was written a moment ago");
     let mut state = State::new();
     let levels = log.iter().map(|(revision, term, content)| {
         content.apply(&mut state, *revision, *term).expect("it can be replayed");
@@ -123,30 +123,30 @@ fn a_log_with_a_step_to_each_feature_level_replays_to_its_digests() {
     levels.dedup();
     assert_eq!(levels, (limits::FEATURE_LEVEL_FIRST..=limits::FEATURE_LEVEL).collect::<Vec<_>>());
     assert!(log.iter().any(|(.., content)| matches!(content, Content::Membership(_))), "no membership is in it");
-    assert!(replayed(&log).as_ref() == Ok(&text), "it replays to other digests");
+    assert!(replay(&log).as_ref() == Ok(&text), "it replays to other digests");
 }
 
 #[test]
 fn every_release_s_log_replays_to_its_digests() {
-    let own = folder().join(format!("{}.log", env!("CARGO_PKG_VERSION")));
-    if std::env::var_os(WRITE).is_some() {
+    let own = golden_dir().join(format!("{}.log", env!("CARGO_PKG_VERSION")));
+    if std::env::var_os(WRITE_ENV_VAR).is_some() {
         let version = env!("CARGO_PKG_VERSION");
         assert!(!is_released(version), "{version} is released, and its log stays: raise the version first");
-        fs::create_dir_all(folder()).expect("the folder can be made");
-        fs::write(&own, written()).expect("the file can be written");
+        fs::create_dir_all(golden_dir()).expect("the directory can be created");
+        fs::write(&own, generate_log()).expect("the file can be written");
     }
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
-    let files = fs::read_dir(folder()).expect("the folder of logs can be read");
+    let files = fs::read_dir(golden_dir()).expect("the directory of logs can be read");
     let files = files.map(|file| file.expect("its entries too").path());
-    // Beside them are the data folders that the releases left; the cluster tests open those.
+    // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();
     files.sort();
     for file in files {
         let name = file.display();
         let text = fs::read_to_string(&file).expect("a log can be read");
-        let entries = parsed(&text).unwrap_or_else(|| panic!("{name} is malformed"));
+        let entries = parse_log(&text).unwrap_or_else(|| panic!("{name} is malformed"));
         assert!(entries.len() >= COMMANDS_MIN / 2, "{name} has only {} entries", entries.len());
-        let now = replayed(&entries).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let now = replay(&entries).unwrap_or_else(|error| panic!("{name}: {error}"));
         let differs = text.lines().zip(now.lines()).find(|(then, now)| then != now);
         if let Some((then, now)) = differs {
             let digest = |line: &str| line.split(' ').take(3).collect::<Vec<_>>().join(" ");

@@ -1,8 +1,8 @@
-//! Properties of the registry under random commands.
+//! Property tests of the registry under random commands.
 //!
-//! A seed is a run of more than ten thousand commands, most of them sensible, some stale or wrong. The bench asserts
-//! after each that `check()` holds and that a refusal changed nothing; here the rest is asserted. A failure names its
-//! seed; `REMUDA_SEED=n` runs that one alone.
+//! Each seed gives a run of more than ten thousand commands, most of them valid and some stale or invalid. After each
+//! entry, the bench asserts that `check()` succeeds and that refusals changed nothing. The remaining properties are
+//! asserted here. A failure reports its seed, and `REMUDA_SEED=n` runs only that seed.
 
 #[path = "../bench/mod.rs"]
 mod bench;
@@ -16,13 +16,14 @@ use chaos::Chaos;
 use remuda_registry::limits::DUE_MAX;
 use remuda_registry::{Command, Request, State, due};
 
-/// Commands per run at least.
+/// The minimum number of commands per run.
 const COMMANDS: usize = 25_000;
-/// And at most, until every kind was accepted often enough: what is rare is up to chance.
+/// The maximum number of commands per run. A run continues past the minimum until every kind has been accepted often
+/// enough.
 const COMMANDS_MAX: usize = 40_000;
-/// Every so many pools are deleted in which more wait than one entry ends.
+/// The number of commands between deletions of pools that have more waiters than one entry may end.
 const CROWD_EVERY: usize = 8_000;
-/// Runs in one test.
+/// The number of seeds that one test runs.
 const SEEDS: u64 = 3;
 
 fn seeds() -> Vec<u64> {
@@ -32,7 +33,7 @@ fn seeds() -> Vec<u64> {
     }
 }
 
-/// Applies what is due until nothing is, and asserts that this ends in time.
+/// Applies due commands until none remain, and asserts that this takes a bounded number of rounds.
 fn settle(chaos: &mut Chaos) {
     let (mut rounds, mut pending) = (0, 0);
     loop {
@@ -49,7 +50,7 @@ fn settle(chaos: &mut Chaos) {
     }
 }
 
-/// The same state from disk and from the log.
+/// Asserts that reloading from storage, and optionally replaying the log, reproduces the state.
 fn assert_restored(chaos: &Chaos, with_replay: bool) {
     let digest = chaos.bench.state.digest();
     let reloaded = chaos.bench.reloaded();
@@ -61,18 +62,18 @@ fn assert_restored(chaos: &Chaos, with_replay: bool) {
     }
 }
 
-/// The kinds that were accepted too rarely, and how often.
+/// Returns the kinds that have been accepted too rarely, each with a description of its count.
 fn rare(chaos: &Chaos) -> Vec<(&'static str, String)> {
     let accepted = |kind: &str| chaos.accepted.get(kind).copied().unwrap_or(0);
-    let rare = kinds::floors().filter(|(kind, least)| accepted(kind) < *least);
-    rare.map(|(kind, least)| (kind, format!("{kind} {} of {least}", accepted(kind)))).collect()
+    let rare = kinds::floors().filter(|(kind, min)| accepted(kind) < *min);
+    rare.map(|(kind, min)| (kind, format!("{kind} {} of {min}", accepted(kind)))).collect()
 }
 
-/// One run.
+/// Runs the random commands of one seed.
 fn run(seed: u64) {
     let mut chaos = Chaos::new(seed);
     for number in 0..COMMANDS_MAX {
-        // A crowd in many pools, at the end, has its grants pending.
+        // `GrantOwed` is covered by `crowd_in_many_pools` at the end of the run.
         if number >= COMMANDS && rare(&chaos).iter().all(|(kind, _)| *kind == "GrantOwed") {
             break;
         }
@@ -92,11 +93,11 @@ fn run(seed: u64) {
     }
     settle(&mut chaos);
     assert_restored(&chaos, true);
-    // Last, for its workers would be in the way.
+    // Run this last, because its many workers would distort the other commands.
     chaos.crowd_in_many_pools();
     settle(&mut chaos);
     println!("seed {seed}: accepted {:?}, refused {:?}", chaos.accepted, chaos.refused);
-    let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, words)| words).collect();
+    let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, description)| description).collect();
     assert!(rare.is_empty(), "seed {seed}: accepted too rarely: {}", rare.join(", "));
 }
 
@@ -120,7 +121,7 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn a_restart_at_any_point_goes_on_the_same_way() {
+fn restarted_replica_reaches_the_same_digest() {
     let mut chaos = Chaos::new(11);
     let mut restarted = None;
     for number in 0..2_000 {
@@ -137,7 +138,7 @@ fn a_restart_at_any_point_goes_on_the_same_way() {
 }
 
 #[test]
-fn a_new_cluster_goes_on_from_the_state_of_any_moment() {
+fn new_cluster_can_be_restored_from_any_state() {
     for seed in 21..=23 {
         let mut chaos = Chaos::new(seed);
         for round in 0..8 {
@@ -149,13 +150,13 @@ fn a_new_cluster_goes_on_from_the_state_of_any_moment() {
             if round == 4 {
                 settle(&mut chaos);
             }
-            chaos.agents_return(first);
+            chaos.reconnect_agents(first);
         }
     }
 }
 
 #[test]
-fn a_mixed_pair_agrees_below_level_2() {
+fn old_and_new_releases_agree_below_level_2() {
     let mut chaos = Chaos::new(5);
     for number in 0..2_000 {
         chaos.step();
@@ -163,7 +164,7 @@ fn a_mixed_pair_agrees_below_level_2() {
             chaos.bench.membership(1..=3 + number / 100 % 3);
         }
     }
-    // The replica of release 0.1.0: it does not look at memberships.
+    // Simulate a replica of release 0.1.0, which ignores membership entries.
     let mut earlier = State::new();
     for (revision, term, content) in chaos.bench.log.iter().filter(|(.., content)| matches!(content, Content::Frame(_)))
     {
@@ -173,7 +174,7 @@ fn a_mixed_pair_agrees_below_level_2() {
 }
 
 #[test]
-fn a_crowd_is_served_in_bounded_entries() {
+fn many_grants_are_split_across_entries() {
     let mut chaos = Chaos::new(3);
     let granted = chaos.crowd(600);
     assert_eq!(granted.first().copied(), Some(256), "one entry grants at most 256");

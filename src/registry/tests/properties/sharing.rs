@@ -1,6 +1,6 @@
-//! Shared pools: stories of `share_by`, `make_way` and limits, and a busy pool under random faults.
+//! Tests shared pools, with scenarios for `share_by`, `make_way` and limits, and a busy pool under random faults.
 //!
-//! Stories that name a report are what users of that system have met.
+//! A scenario that cites an issue reproduces a problem that users of that project reported.
 
 mod random;
 
@@ -22,7 +22,7 @@ fn nightlies_make_way() -> Sharing {
     Sharing { make_way: Some(among("team", &["nightly"])), ..Sharing::default() }
 }
 
-/// For each value of the label `group`.
+/// Returns sharing settings that limit each value of the label `group` to `workers`.
 fn limited(workers: u32) -> Sharing {
     Sharing {
         limits: vec![Limit { jobs: Selector::default(), each: Some("group".into()), workers }],
@@ -30,7 +30,7 @@ fn limited(workers: u32) -> Sharing {
     }
 }
 
-/// On which every invariant is judged after each entry that did something.
+/// Creates a simulated pool that checks every invariant after each entry that emits events.
 fn farm(sharing: Sharing, kinds: &[(&str, u64)]) -> Farm {
     let mut farm = Farm::new(spec(sharing), kinds);
     farm.watch = Box::new(|state, events| assert_eq!(if events.is_empty() { Ok(()) } else { state.check() }, Ok(())));
@@ -60,35 +60,36 @@ fn lose_host(farm: &mut Farm, kind: &str) {
 }
 
 #[test]
-fn in_a_day_with_a_flood_and_nightlies_nobody_else_waits_for_long_and_the_wait_is_foretold() {
+fn simulated_day_has_short_waits_and_accurate_estimates() {
     let mut farm = Farm::new(spec(Sharing { share_by: Some("team".into()), ..nightlies_make_way() }), &day::WORKERS);
     day::jobs(1).into_iter().filter(|job| job.at < 12 * HOUR).for_each(|job| _ = farm.add(job));
     farm.run_until(8 * HOUR);
-    farm.tells = true;
+    farm.record_estimates = true;
     farm.run_until(10 * HOUR);
-    // The flood is not told: that takes long, and others come later and go first.
-    farm.tells = false;
+    // Skip estimates for the flood. They are slow to compute, and later jobs overtake the flood anyway.
+    farm.record_estimates = false;
     farm.run_until(10 * HOUR + MIN);
-    farm.tells = true;
+    farm.record_estimates = true;
     farm.run_until(13 * HOUR);
     let ((web, _), (_, solo)) = (day::waits(&farm, "web"), day::waits(&farm, "solo"));
     assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
-    let (all, well) = day::told_well(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
+    let (all, well) =
+        day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
     assert!(all > 300 && well * 10 >= all * 9, "{well} of {all} were told between half and twice their wait");
 }
 
 #[test]
-fn a_team_with_fewer_goes_first_until_both_have_as_many_and_is_told_so() {
+fn team_with_fewer_workers_goes_first_until_equal() {
     let mut farm = farm(by_team(), &[("std", 10)]);
     (0..30).for_each(|number| _ = farm.add(Job::of("web", 0, if number < 10 { 100 + 10 * number } else { HOUR })));
     let mobile = add(&mut farm, 8, &Job::of("mobile", 20, HOUR));
     farm.run_until(30);
     let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().expect("both wait");
-    let told = |standing: &remuda_registry::queue::Standing| {
+    let summarize = |standing: &remuda_registry::queue::Standing| {
         let team = standing.team.as_ref().expect("the pool has teams");
         (standing.ahead, team.own.has, team.others.iter().map(|rival| (rival.has, rival.jobs)).collect::<Vec<_>>())
     };
-    assert_eq!([told(&web), told(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
+    assert_eq!([summarize(&web), summarize(&last)], [(8, 10, vec![(0, 8)]), (7, 0, vec![])]);
     farm.run_until(300);
     assert_eq!(started(&farm, &mobile), 5);
     assert!(mobile[..4].iter().all(|job| farm.jobs[*job].starts[0] < farm.jobs[10].starts[0]));
@@ -138,7 +139,7 @@ fn a_job_for_a_rare_worker_does_not_starve_behind_its_own_team() {
     assert_eq!(started(&farm, &[rare]), 1);
 }
 
-/// digitaldrywood/detent#2165.
+/// Reproduces the starvation reported in digitaldrywood/detent#2165.
 #[test]
 fn a_team_that_always_has_urgent_jobs_starves_no_other() {
     let mut farm = farm(by_team(), &[("std", 1)]);
@@ -149,21 +150,21 @@ fn a_team_that_always_has_urgent_jobs_starves_no_other() {
 }
 
 #[test]
-fn who_has_stood_for_longer_than_a_lease_can_last_goes_first() {
+fn waiter_overdue_past_lease_max_goes_first() {
     let mut spec = spec(by_team());
     spec.lease.max = Millis::secs(100);
     let mut farm = farm(by_team(), &[("std", 2)]);
     farm.add(Job::of("big", 0, HOUR));
     farm.run_until(11);
     farm.set(spec);
-    // Each of these has no worker, and comes before the one before it has ended.
+    // Each new team holds no worker, and its job arrives before the previous one has ended.
     (0..40).for_each(|number| _ = farm.add(Job::of(&format!("new-{number}"), 12 + 20 * number, 20)));
     let late = farm.add(Job::of("big", 20, 20));
     farm.run_until(200);
     assert!(farm.jobs[late].waited().is_some_and(|waited| (100..130).contains(&waited)), "{:?}", farm.jobs[late]);
 }
 
-/// hail-is/hail#9464.
+/// Reproduces the problem reported in hail-is/hail#9464.
 #[test]
 fn a_job_that_wants_more_than_its_share_gets_it() {
     let mut farm = farm(by_team(), &[("std", 6)]);
@@ -174,7 +175,7 @@ fn a_job_that_wants_more_than_its_share_gets_it() {
 }
 
 #[test]
-fn how_long_teams_take_is_known_from_before_share_by_unless_it_names_another_label() {
+fn usage_history_survives_share_by_unless_the_label_changes() {
     let mut farm = farm(Sharing::default(), &[("std", 3)]);
     add(&mut farm, 3, &Job::of("web", 0, 60));
     add(&mut farm, 3, &Job::of("web", 0, HOUR));
@@ -187,7 +188,7 @@ fn how_long_teams_take_is_known_from_before_share_by_unless_it_names_another_lab
 }
 
 #[test]
-fn share_by_counts_the_leases_and_waiters_that_are_there() {
+fn enabling_share_by_counts_existing_leases_and_waiters() {
     let mut farm = farm(Sharing::default(), &[("std", 3)]);
     (0..9).for_each(|number| _ = farm.add(Job::of("web", 0, 100 + 100 * number)));
     let solo = farm.add(Job::of("solo", 20, 10));
@@ -197,9 +198,9 @@ fn share_by_counts_the_leases_and_waiters_that_are_there() {
     assert_eq!((started(&farm, &[solo]), started(&farm, &[3])), (1, 0));
 }
 
-/// timgit/pg-boss#756, agenda/agenda#304.
+/// Reproduces the problem reported in timgit/pg-boss#756 and agenda/agenda#304.
 #[test]
-fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
+fn jobs_held_by_a_limit_do_not_block_others() {
     let mut farm = farm(limited(2), &[("std", 3)]);
     let held = add(&mut farm, 6, &Job::of("web", 0, HOUR).with("group", "a"));
     let others = add(&mut farm, 2, &Job::of("web", 20, 10).with("group", "b"));
@@ -213,9 +214,10 @@ fn jobs_that_a_limit_holds_back_keep_no_other_from_a_worker() {
     assert!(matches!(refused, Err(Refusal::LimitReached { .. })), "{refused:?}");
 }
 
-/// PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546, kestra-io/kestra#16579.
+/// Reproduces the problems reported in PrefectHQ/prefect#23183 and #8566, rails/solid_queue#546 and
+/// kestra-io/kestra#16579.
 #[test]
-fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
+fn any_lease_end_frees_limit_capacity_for_one_job() {
     let mut farm = farm(limited(1), &[("a", 1), ("b", 3)]);
     let first = farm.add(Job::of("web", 0, HOUR).on(&["a"]));
     let next = add(&mut farm, 4, &Job::of("web", 12, HOUR).on(&["b"]));
@@ -241,7 +243,7 @@ fn however_a_lease_ends_its_room_goes_to_one_other_job_at_once() {
 }
 
 #[test]
-fn a_lowered_limit_stops_nobody_and_room_is_kept_for_who_wants_several() {
+fn lowered_limit_stops_no_job_and_reserves_for_multi_acquire() {
     let mut farm = farm(limited(4), &[("std", 8)]);
     (0..4).for_each(|number| _ = farm.add(Job::of("web", 0, 50 + 20 * number)));
     let wide = farm.add(Job { count: 3, ..Job::of("web", 15, 50) });
@@ -256,7 +258,7 @@ fn a_lowered_limit_stops_nobody_and_room_is_kept_for_who_wants_several() {
 }
 
 #[test]
-fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
+fn only_the_newest_preemptible_job_is_preempted() {
     let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
     (0..2).for_each(|number| _ = farm.add(Job::of("nightly", 11 + number, HOUR)));
     farm.add(Job::of("web", 15, HOUR));
@@ -271,9 +273,9 @@ fn the_newest_job_that_makes_way_is_stopped_for_who_has_waited_and_no_other() {
     assert_eq!(farm.state.usage(&pool()).map(|(_, usage)| usage.made_way).sum::<u64>(), 1);
 }
 
-/// kubernetes-sigs/kueue#13662.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#13662.
 #[test]
-fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
+fn preempted_jobs_do_not_reclaim_workers_from_multi_acquire() {
     let mut farm = farm(nightlies_make_way(), &[("std", 3)]);
     (0..3).for_each(|number| _ = farm.add(Job::of("nightly", 11 + 3 * number, HOUR)));
     let wide = farm.add(Job { count: 2, ..Job::of("web", 50, HOUR) });
@@ -281,9 +283,9 @@ fn jobs_that_made_way_do_not_take_the_workers_back_from_who_wants_several() {
     assert_eq!((stopped(&farm), started(&farm, &[wide])), (vec![1, 2], 1));
 }
 
-/// kubernetes-sigs/kueue#13797.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#13797.
 #[test]
-fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
+fn next_job_is_preempted_if_the_first_ones_host_is_lost() {
     let mut farm = farm(nightlies_make_way(), &[("a", 1), ("b", 1)]);
     farm.add(Job::of("nightly", 11, HOUR).on(&["a"]));
     farm.add(Job::of("nightly", 12, HOUR).on(&["b"]));
@@ -294,9 +296,9 @@ fn where_the_host_of_a_job_that_was_asked_is_lost_the_next_is_asked() {
     assert_eq!(started(&farm, &[urgent]), 1);
 }
 
-/// kubernetes-sigs/kueue#1866.
+/// Reproduces the problem reported in kubernetes-sigs/kueue#1866.
 #[test]
-fn an_earlier_job_for_which_nobody_can_make_way_keeps_no_later_one_from_asking() {
+fn waiter_that_cannot_preempt_does_not_block_later_preemption() {
     let mut farm = farm(nightlies_make_way(), &[("std", 1), ("gpu", 1)]);
     farm.add(Job::of("data", 0, HOUR).on(&["gpu"]));
     farm.add(Job::of("nightly", 0, HOUR).on(&["std"]));
@@ -320,7 +322,7 @@ fn no_more_jobs_are_stopped_than_a_limit_has_room_for() {
 }
 
 #[test]
-fn a_job_with_several_workers_makes_way_as_a_whole_and_for_as_many() {
+fn multi_worker_job_is_preempted_as_a_whole() {
     let mut farm = farm(nightlies_make_way(), &[("std", 6)]);
     (0..2).for_each(|number| _ = farm.add(Job { count: 3, ..Job::of("nightly", 11 + number, HOUR) }));
     let web = add(&mut farm, 3, &Job::of("web", 20, HOUR));
@@ -329,7 +331,7 @@ fn a_job_with_several_workers_makes_way_as_a_whole_and_for_as_many() {
 }
 
 #[test]
-fn an_uncordon_takes_back_only_what_an_operator_ordered() {
+fn uncordon_does_not_cancel_a_preemption() {
     let mut farm = farm(nightlies_make_way(), &[("std", 1)]);
     farm.add(Job::of("nightly", 0, HOUR));
     let urgent = farm.add(Job::of("web", 20, HOUR));
@@ -340,7 +342,7 @@ fn an_uncordon_takes_back_only_what_an_operator_ordered() {
 }
 
 #[test]
-fn stats_say_how_many_workers_are_missing_and_which_hosts_could_go() {
+fn stats_report_missing_workers_and_idle_hosts() {
     let mut farm = farm(by_team(), &[("std", 2), ("arm", 1), ("gpu", 2), ("old", 1)]);
     add(&mut farm, 3, &Job::of("web", 0, 10 * MIN).on(&["std", "gpu"]));
     farm.run_until(11 * MIN);
@@ -359,7 +361,7 @@ fn stats_say_how_many_workers_are_missing_and_which_hosts_could_go() {
 }
 
 #[test]
-fn teams_beyond_the_bound_are_added_up() {
+fn usage_of_teams_beyond_the_limit_is_merged() {
     let mut farm = Farm::new(spec(by_team()), &[("std", 100)]);
     let teams = remuda_registry::limits::TEAMS_PER_POOL_MAX as u64 + 50;
     (0..teams).for_each(|number| _ = farm.add(Job::of(&format!("team-{number}"), 0, 1)));
