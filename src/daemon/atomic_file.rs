@@ -1,10 +1,8 @@
-//! Small files that are replaced whole, so that a crash leaves the old content or the new one.
+//! Atomic replacement of small files, so that a crash leaves either the old content or the new content.
 //!
 //! ```text
-//!   write a temporary file ──> sync it ──> rename it ──> sync the folder
+//!   write a temporary file ──> sync it ──> rename it ──> sync the directory
 //! ```
-//!
-//! Never here: what the files mean.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,56 +14,62 @@ use rustix::io::Errno;
 
 use crate::in_place;
 
-/// A file that is replaced whole.
+/// A file whose content is replaced atomically, by way of a temporary file.
 #[derive(Debug, Clone, Copy)]
 pub struct AtomicFile<'a> {
-    /// The file.
+    /// The path of the file to replace.
     pub path: &'a Path,
-    /// The file in the same folder that takes the new content first.
+    /// The path of the temporary file that the new content is written to first. It must be in the same directory as
+    /// `path`.
     pub temporary: &'a Path,
-    /// Permissions of a new file, less the umask.
+    /// The permission bits for a newly created file, before the umask is applied.
     pub mode: u32,
-    /// What is synced.
+    /// The durability that each write guarantees.
     pub synced: Durability,
 }
 
-/// What is synced of a write.
+/// Selects which parts of an atomic write are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Nothing: after a power cut the file may be empty.
+    /// Nothing is synced, so the file may be empty after a power failure.
     Nothing,
-    /// The content: a power cut leaves the old content or the new one.
+    /// The content is synced, so a power failure leaves either the old content or the new content.
     Content,
-    /// Content and name: once the write has returned, a power cut leaves the new content.
+    /// The content and the directory entry are synced, so the new content survives a power failure once the write has
+    /// returned.
     ContentAndName,
 }
 
 impl AtomicFile<'_> {
-    /// Replaces the content.
+    /// Atomically replaces the file's content.
     ///
     /// # Errors
-    /// Any of the file system; the old content stays.
+    /// Returns any file system error. The old content is kept.
     pub fn write(&self, content: &[u8]) -> io::Result<()> {
         let written = self.write_temporary(content).and_then(|()| self.rename());
         if written.is_err() {
-            // It would only take space. The first error is the one to report.
+            // Remove the temporary file to free its space. If that fails too, the first error is still the one to
+            // report.
             let _ = fs::remove_file(self.temporary);
         }
         written
     }
 
-    /// Replaces the content, and keeps the old file with its space for the next write. So a file that was written once can be
-    /// written again on a full disk, unless the file system copies on write and others take what is free at that moment.
+    /// Atomically replaces the file's content, and keeps the old file so that the next write can reuse its disk space.
+    ///
+    /// A file that has been written once can therefore be rewritten on a full disk, unless the file system is
+    /// copy-on-write and another process takes the freed space at that moment.
     ///
     /// # Errors
-    /// Any of the file system; the old content stays.
+    /// Returns any file system error. The old content is kept.
     pub fn exchange(&self, content: &[u8]) -> io::Result<()> {
         self.write_over(content)?;
         match renameat_with(CWD, self.temporary, CWD, self.path, RenameFlags::EXCHANGE) {
             Ok(()) => self.sync_name(),
-            // There is no old file. A second copy takes the space for the next write, which otherwise asks for its own.
+            // There is no old file yet. Write a second copy to reserve space for the next write. If that fails, the
+            // next write allocates its own.
             Err(Errno::NOENT) => self.rename().and_then(|()| self.write_over(content).or(Ok(()))),
-            // A filesystem that cannot exchange.
+            // The file system does not support `RENAME_EXCHANGE`.
             Err(Errno::INVAL | Errno::NOSYS) => self.rename(),
             Err(error) => Err(error.into()),
         }
@@ -75,14 +79,14 @@ impl AtomicFile<'_> {
         self.fill(self.open_temporary()?, content)
     }
 
-    /// Writes the temporary file in the space that it has.
+    /// Overwrites the temporary file, reusing its disk space where possible.
     fn write_over(&self, content: &[u8]) -> io::Result<()> {
         let file = self.open_temporary()?;
-        // Without it the space is asked for anew, and mostly had.
+        // If copy-on-write cannot be disabled, the write allocates new space, which usually succeeds.
         let _ = in_place::write_in_place(&file);
         match self.fill(file, content) {
             Err(error) if is_full(&error) => {
-                // On other file systems that copy on write, the space of what was in the file is free once that has gone.
+                // On other copy-on-write file systems, truncating the file frees the space of its old content.
                 let file = self.open_temporary()?;
                 file.set_len(0)?;
                 self.fill(file, content)
@@ -102,7 +106,7 @@ impl AtomicFile<'_> {
         }
         match self.synced {
             Durability::Nothing => Ok(()),
-            // In space that the file had already this asks nothing of the filesystem's journal.
+            // If the file's blocks were already allocated, `sync_data` does not need a journal commit.
             Durability::Content | Durability::ContentAndName => file.sync_data(),
         }
     }
@@ -117,12 +121,12 @@ impl AtomicFile<'_> {
     }
 }
 
-/// Whether there was no room for something, on the disk or in somebody's share of it.
+/// Returns `true` if `error` means that the disk is full or a quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The folder that a file is in.
+/// Returns the directory that contains `path`, or `.` if `path` is a bare file name.
 pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -139,7 +143,7 @@ mod tests {
         let (path, temporary) = (folder.path().join("record"), folder.path().join("record.new"));
         for synced in [Durability::Nothing, Durability::Content, Durability::ContentAndName] {
             let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o600, synced };
-            // What a crash left of a longer write.
+            // Simulate a longer temporary file that a crash left behind.
             fs::write(&temporary, "a longer text than any of these").unwrap();
             for content in ["first", "2nd"] {
                 file.write(content.as_bytes()).unwrap();

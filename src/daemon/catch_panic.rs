@@ -1,13 +1,14 @@
-//! Panics in the handler of one call: the caller gets an error, and the process goes on.
+//! Catches panics in request handlers, so that the caller gets an error and the process keeps running.
 //!
-//! Any other panic ends the process, since a daemon that has lost one of its tasks only looks alive. A call must not do that
-//! before it is proposed: the client would send it to the next replica, and end that as well. Its handler changes nothing that
-//! outlives it, so that its panics can be caught. The hook that ends the process asks [`is_caught`].
+//! Any other panic aborts the process, because a daemon that has lost one of its tasks would look alive without
+//! working. A request must not abort the process before it is proposed: the client would retry it on the next replica
+//! and crash that one too. A handler changes no state that outlives it, so its panics are safe to catch. The panic hook
+//! calls [`is_caught`] to decide whether to abort.
 //!
-//! Invariants
-//! * A panic counts as caught only on the thread that polls the handler, while it polls.
+//! Do not use this module for work that changes shared state, because a panic could leave that state half updated.
 //!
-//! Never here: work that changes state, which may be left half changed.
+//! # Invariants
+//! * A panic counts as caught only on the thread that polls the handler, and only during the poll.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -19,20 +20,20 @@ thread_local! {
     static CATCHES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// True where a panic on this thread, now, is caught.
+/// Returns `true` if a panic on the current thread would be caught by [`catch_panic`].
 pub fn is_caught() -> bool {
     CATCHES.get()
 }
 
-/// The work panicked. The hook has logged how.
+/// The error returned when a request handler panics. The panic hook has already logged the details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a bug in remuda ended this call; the log has details")]
 pub struct CallPanic;
 
-/// Runs `work`.
+/// Runs `work` and converts a panic into an error.
 ///
 /// # Errors
-/// [`CallPanic`].
+/// Returns [`CallPanic`] if `work` panics.
 pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, CallPanic> {
     let before = CATCHES.replace(true);
     let done = catch_unwind(AssertUnwindSafe(work));
@@ -40,12 +41,12 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, CallPanic> {
     done.map_err(|_| CallPanic)
 }
 
-/// A future whose panics are caught. After one it is not polled again.
+/// A future that converts panics of the inner future into errors. It must not be polled again after a panic.
 #[derive(Debug)]
 pub struct CatchPanic<F>(Pin<Box<F>>);
 
 impl<F: Future> CatchPanic<F> {
-    /// Of `work`.
+    /// Wraps `work` so that a panic becomes an error.
     pub fn new(work: F) -> Self {
         Self(Box::pin(work))
     }

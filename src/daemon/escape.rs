@@ -1,21 +1,23 @@
-//! Escaping of text for terminals and logs: output of jobs and hooks, names of files, reasons that users give.
+//! Escapes untrusted text for terminals and logs, such as the output of jobs and hooks, file names and user-supplied
+//! reasons.
 //!
-//! A terminal obeys control characters, and characters that turn the direction of writing, or hide a part of the text, make it
-//! look like another. All of them are replaced by their number. All other text stays, in every script.
+//! Terminals interpret control characters, and characters that change the text direction or hide text can make one
+//! string look like another. These characters are replaced by their code points. All other text is kept, in every
+//! script.
 //!
-//! Never here: programs' input, in which each character has to arrive.
+//! Do not escape the input of programs, which must receive every character unchanged.
 
 use std::borrow::Cow;
 
-/// Whether a terminal or an editor would obey a character in place of showing it.
+/// Returns `true` if a terminal or editor would interpret the character instead of displaying it.
 fn is_obeyed(letter: char) -> bool {
     letter.is_control()
         || matches!(letter,
-            // Marks that turn the direction of what stands beside them.
+            // Directional marks, which change the direction of the adjacent text.
             '\u{61c}' | '\u{200e}' | '\u{200f}'
-            // Ends of lines and paragraphs, and the beginnings and ends of parts with a direction of their own.
+            // Line and paragraph separators, and bidirectional embeddings, overrides and isolates.
             | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-            // Other shapes of the letters that follow, and notes that are not shown.
+            // Deprecated shaping controls, and invisible interlinear annotations.
             | '\u{206a}'..='\u{206f}' | '\u{fff9}'..='\u{fffb}')
 }
 
@@ -31,7 +33,8 @@ fn escape(text: &str, keep: fn(char) -> bool, number: fn(u32) -> String) -> Cow<
     Cow::Owned(made)
 }
 
-/// A text as part of one line: `\n` and `\t` for line breaks and tabs, `\u{1b}` for what else would be obeyed.
+/// Escapes `text` for display within a single line. Line breaks and tabs become `\n` and `\t`, and other control
+/// characters become escapes such as `\u{1b}`.
 pub fn line(text: &str) -> Cow<'_, str> {
     escape(
         text,
@@ -45,12 +48,12 @@ pub fn line(text: &str) -> Cow<'_, str> {
     )
 }
 
-/// A text of several lines, with its line breaks and tabs.
+/// Escapes multi-line `text`, keeping its line breaks and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |letter| matches!(letter, '\n' | '\t'), |number| format!("\\u{{{number:x}}}"))
 }
 
-/// An event of the log as one line, which is JSON afterwards if it was before.
+/// Escapes a log event so that it fits on one line. An event that was valid JSON remains valid JSON.
 pub fn event(text: &str) -> Cow<'_, str> {
     escape(
         text,
@@ -63,7 +66,8 @@ pub fn event(text: &str) -> Cow<'_, str> {
     )
 }
 
-/// A JSON document, which says the same afterwards: such characters can only stand in its strings.
+/// Escapes the control characters in a JSON document. Its meaning does not change, because they can only occur inside
+/// strings.
 pub fn json(document: &str) -> Cow<'_, str> {
     escape(document, |letter| letter == '\n', |number| format!("\\u{number:04x}"))
 }
@@ -79,7 +83,7 @@ mod tests {
         for escaped in [line(TRICKS), lines(TRICKS), event(TRICKS), json(TRICKS)] {
             assert!(!escaped.contains(is_obeyed), "{escaped:?}");
         }
-        // Unicode's property Bidi_Control has these and no others.
+        // These are exactly the characters with the Unicode property `Bidi_Control`.
         let turning = ['\u{61c}', '\u{200e}', '\u{200f}'].into_iter().chain('\u{202a}'..='\u{202e}');
         for sign in turning.chain('\u{2066}'..='\u{2069}').chain(['\u{206e}', '\u{fffa}']) {
             let number = u32::from(sign);

@@ -1,23 +1,22 @@
-//! Places where a test may make a replica, an agent or a supervisor die, hang or fail.
+//! Failpoints, which let tests make a replica, an agent or a supervisor crash, hang or fail at a chosen point.
 //!
-//! Product code names a place with `failpoint::hit("log.append.before_write")`. In a release build the call is an empty
-//! inline function, and no name reaches the executable. In a debug build the environment decides what happens where:
+//! Product code declares a failpoint with `failpoint::hit("log.append.before_write")`. In a release build the call is
+//! an empty inline function, and the name does not appear in the executable. In a debug build, environment variables
+//! control the failpoints:
 //!
 //! ```text
 //! REMUDA_FAILPOINTS="name=action[*N][;...]"      actions: abort | error | pause | sleep(MILLISECONDS)
-//! REMUDA_FAILPOINT_MARKS=FILE                    each acting hit appends a line `name action pid` to FILE
-//! REMUDA_FAILPOINT_GATE=FILE                     hits count only while FILE exists, or, where it is a folder, while a file in
-//!                                                it has the place's name; without the variable always
+//! REMUDA_FAILPOINT_MARKS=FILE                    each hit that triggers appends the line `name action pid` to FILE
+//! REMUDA_FAILPOINT_GATE=FILE                     if set, hits count only while FILE exists or, if FILE is a directory,
+//!                                                while it contains a file named after the failpoint
 //! ```
 //!
-//! `*N` acts at the N-th hit alone, else every hit acts. `abort` ends the process like kill -9 would, `pause` blocks the
-//! calling thread for good, `error` acts only where the place asks [`fails`], and `hit` passes it over. Supervisors inherit
-//! an agent's environment and so its failpoints; jobs do not.
+//! With `*N`, only the N-th hit triggers the action. Otherwise every hit does. `abort` ends the process as `kill -9`
+//! would, and `pause` blocks the calling thread forever. `error` takes effect only at failpoints that call [`fails`],
+//! and `hit` ignores it. Supervisors inherit the agent's environment and therefore its failpoints, but jobs do not.
 //!
-//! Invariants
-//! * A mark is in the file before the action happens.
-//!
-//! Never here: a decision that product code depends on.
+//! # Invariants
+//! * The line is written to the marks file before the action runs.
 
 #[cfg(debug_assertions)]
 mod armed;
@@ -29,12 +28,12 @@ mod tests;
 #[cfg(debug_assertions)]
 pub use armed::{fails, hit};
 
-/// Passes the place `name`: does nothing, unless the environment has armed it.
+/// Declares a failpoint. Does nothing in a release build.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 pub fn hit(_name: &'static str) {}
 
-/// Whether the place `name` shall behave as if its operation had failed. Always false in a release build.
+/// Declares a failpoint that can simulate a failed operation. Always returns `false` in a release build.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 pub fn fails(_name: &'static str) -> bool {

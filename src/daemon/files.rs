@@ -1,8 +1,8 @@
-//! Files as people name them: `~/x` in their home folder, and `-` for standard input. And folders of a daemon's own.
+//! Handles user-supplied paths, where `~/x` is in the home directory and `-` is standard input, and creates private
+//! directories for daemons.
 //!
-//! A shell replaces `~` only at the beginning of a word: not in a settings file, in a unit or after `--config=`.
-//!
-//! Never here: what stands in a file.
+//! A shell expands `~` only at the start of a word. It is not expanded in a settings file, in a systemd unit or after
+//! `--config=`.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -13,21 +13,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::atomic_file::folder_of;
 
-/// Settings, pools and leases are text that people write; what is longer is another file.
+/// The size limit for an input file. Settings, pools and leases are written by hand, so a larger file must be the wrong
+/// one.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Links that are followed one after another, as by the kernel.
+/// The maximum number of symbolic links to follow in a row. The kernel has the same limit.
 const LINKS: usize = 40;
-/// The mode bits of a folder such as `/tmp`: everybody may write to it, and remove only what is theirs.
+/// The mode bits of a sticky, world-writable directory such as `/tmp`.
 const SHARED: u32 = 0o1002;
 
-/// Standard input was read, and gives nothing a second time.
+/// Whether standard input has already been read. It can be read only once.
 static IS_READ: AtomicBool = AtomicBool::new(false);
 
-/// The file that `path` names.
+/// Expands a leading `~` in `path` to the home directory.
 ///
 /// # Errors
-/// It begins with another user's `~`, or this user has no home folder.
+/// Fails if the path begins with `~user`, or if the current user has no home directory.
 pub fn locate(path: &Path) -> Result<PathBuf, String> {
     let mut parts = path.components();
     let first = parts.next().map(|first| first.as_os_str().as_encoded_bytes()).unwrap_or_default();
@@ -38,7 +39,7 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
             let rest = parts.as_path();
             Ok(if rest.as_os_str().is_empty() { home } else { home.join(rest) })
         }
-        // A file such as `~build.json` has no folder before it.
+        // A bare file name such as `~build.json` does not refer to a home directory.
         [b'~', ..] if parts.next().is_some() => {
             Err("begins with ~: write another user's folder in full, and a folder of that name as ./~".to_owned())
         }
@@ -46,11 +47,15 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
     }
 }
 
-/// Where a path leads, whether anything is there or not; none where it is an open file, as behind `/dev/stdout`. Whoever replaces a
-/// file must replace this one, or the link would be lost and the file behind it stay old.
+/// Follows the symbolic links at `path` and returns the final target, which need not exist. Returns `None` if the
+/// target is an open file descriptor, as for `/dev/stdout`.
+///
+/// To replace a file, replace this target. Otherwise the link would be overwritten and the file behind it would keep
+/// its old content.
 ///
 /// # Errors
-/// The links go round in a circle. Or another user has put one into a folder such as `/tmp`: the kernel follows no such link either.
+/// Fails if the links form a loop, or if a link belongs to another user and is in a shared directory such as `/tmp`.
+/// The kernel refuses to follow such links too.
 pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     for _ in 0..LINKS {
@@ -71,20 +76,21 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
     Err(io::Error::other("is a link that leads to itself"))
 }
 
-/// Whether `path` means standard input, or standard output where something is written.
+/// Returns `true` if `path` is `-`, which means standard input when reading and standard output when writing.
 pub fn is_stream(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// What messages call a file that is read.
+/// Returns the name to show in messages for the input file `path`. For `-`, this is "standard input".
 pub fn name(path: &Path) -> Cow<'_, Path> {
     if is_stream(path) { Cow::Borrowed(Path::new("standard input")) } else { Cow::Borrowed(path) }
 }
 
-/// The text of a file, or of standard input.
+/// Reads a text file, or standard input if `path` is `-`.
 ///
 /// # Errors
-/// It cannot be read, is neither UTF-8 nor marked as UTF-16, or is longer than any text of a user. Standard input can be read once.
+/// Fails if the file cannot be read, is too large, or is neither UTF-8 nor UTF-16 with a byte order mark. Also fails if
+/// standard input has already been read.
 pub fn read(path: &Path) -> io::Result<String> {
     if !is_stream(path) {
         return read_all(std::fs::File::open(path)?);
@@ -110,19 +116,21 @@ fn read_all(from: impl Read) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is no text in UTF-8"))
 }
 
-/// Makes a folder that nobody but its owner may enter, each part synced in the folder above: what is kept in it must not go with
-/// its name. Missing folders above it are open to all, whatever the umask is: they are not its own. An agent and a replica, which
-/// have different users, both have theirs in /var/lib/remuda.
+/// Creates a directory that only its owner can enter. The parent of each new directory is synced, so that a crash
+/// cannot lose the directory along with its contents.
+///
+/// Missing parent directories are made readable by everyone, regardless of the umask, because they may be shared. For
+/// example, an agent and a replica run as different users, and both keep their directories in `/var/lib/remuda`.
 ///
 /// # Errors
-/// One of them cannot be made, or something else has its name.
+/// Fails if a directory cannot be created, or if something other than a directory exists at its path.
 pub fn make_private_folder(folder: &Path) -> io::Result<()> {
     let mut missing: Vec<&Path> = folder.ancestors().take_while(|part| !part.as_os_str().is_empty()).collect();
     missing.reverse();
     for part in missing.into_iter().filter(|part| !part.is_dir()) {
         let mode = if part == folder { 0o700 } else { 0o755 };
         match DirBuilder::new().mode(mode).create(part) {
-            // Another process was faster.
+            // Another process created the directory first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && part.is_dir() => continue,
             made => made?,
         }
@@ -160,7 +168,7 @@ mod tests {
         assert_eq!(behind_links(&at("first")).unwrap(), Some(at("none")));
         assert_eq!(behind_links(&at("out")).unwrap(), None);
         assert!(behind_links(&at("circle")).is_err());
-        // Only root can give a link away.
+        // Only root can change the owner of a link.
         if std::os::unix::fs::lchown(at("second"), Some(65_534), None).is_ok() && rustix::process::geteuid().is_root() {
             assert!(behind_links(&at("first")).is_ok());
             fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();

@@ -1,17 +1,16 @@
-//! Folders that the service manager keeps from a process.
+//! Explains file errors that are caused by systemd's sandboxing.
 //!
-//! systemd can give a service a `/tmp` of its own, keep it out of `/home`, and make folders read-only for it. The system then says
-//! only that there is no such folder, or no permission, and whoever looks finds that both is wrong.
-//!
-//! Never here: what the folder is for.
+//! systemd can give a service a private `/tmp`, hide `/home` from it, and make directories read-only for it. The
+//! operating system then reports only a missing directory or a denied permission, which is confusing because the
+//! directory looks fine from a shell.
 
 use std::fs;
 use std::io;
 use std::path::Path;
 
-/// The error with the folder or file that it is about, and what the service manager has to do with it.
+/// Adds `path` to `error`, along with a hint if a sandboxing option in the systemd unit caused the error.
 pub fn explain(path: &Path, error: &io::Error) -> io::Error {
-    // Settings may name it relative to where the process was started.
+    // A path in the settings may be relative to the working directory.
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let why = reason(&mounts, path, error.kind()).map(|why| format!(". {why}")).unwrap_or_default();
@@ -20,7 +19,7 @@ pub fn explain(path: &Path, error: &io::Error) -> io::Error {
 
 fn reason(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
     let places = mounts.lines().filter_map(Mount::read).filter(|mount| path.starts_with(mount.place));
-    // Of those at the same place the last one covers the others.
+    // If several mounts share a mount point, the last one hides the others.
     let mount = places.max_by_key(|mount| mount.place.len())?;
     let place = mount.place;
     if mount.root.contains("/systemd-private-") {
@@ -37,13 +36,13 @@ fn reason(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
         .then(|| format!("{place} is read-only for this service (ProtectSystem= in its unit): name another folder"))
 }
 
-/// A line of `mountinfo`.
+/// A parsed line of `/proc/self/mountinfo`.
 struct Mount<'a> {
-    /// The folder of the file system that is mounted.
+    /// The directory within the source file system that forms the root of this mount.
     root: &'a str,
-    /// And where.
+    /// The path at which the file system is mounted.
     place: &'a str,
-    /// It is read-only, and its file system is not.
+    /// Whether the mount is read-only even though the underlying file system is writable.
     only_here: bool,
 }
 

@@ -1,13 +1,12 @@
-//! Files that are written in their place on btrfs, too.
+//! Disables copy-on-write on btrfs, so that files are overwritten in place.
 //!
-//! btrfs writes each changed block to a new place, so that on a full disk a file cannot even be written again in the space that it
-//! has. An attribute switches that off, and btrfs's checksums with it: it is for files that have checksums of their own, or are
-//! small and replaced whole. Files are made with the attribute of their folder.
+//! btrfs writes each changed block to a new location, so on a full disk even overwriting a file fails. The `NOCOW`
+//! attribute turns this off, but also turns off btrfs's checksums. Use it only for files that have their own checksums,
+//! or that are small and replaced as a whole, and not for the files of jobs. New files inherit the attribute from their
+//! directory.
 //!
-//! Invariants
-//! * Other file systems are not asked for anything: some drop the attribute without a word.
-//!
-//! Never here: files of jobs, which keep btrfs's checksums.
+//! # Invariants
+//! * The attribute is never set on other file systems, because some of them silently drop it.
 
 use std::fs::File;
 use std::io;
@@ -16,13 +15,14 @@ use std::path::Path;
 
 use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 
-/// What `statfs` calls btrfs.
+/// The magic number that `statfs` reports for btrfs.
 const BTRFS: FsWord = 0x9123_683E;
 
-/// Has this file written in its place. It loses its content, unless it was made so: only an empty file takes the attribute.
+/// Disables copy-on-write for `file`. If it was enabled, the file is truncated, because the attribute can only be set
+/// on an empty file.
 ///
 /// # Errors
-/// The file system is btrfs and refuses. What is written then may need new space each time.
+/// Fails if the file is on btrfs and the attribute cannot be set. Each later write may then need new disk space.
 pub fn write_in_place(file: &File) -> io::Result<()> {
     if !copies_on_write(file)? {
         return Ok(());
@@ -31,7 +31,7 @@ pub fn write_in_place(file: &File) -> io::Result<()> {
     set(file)
 }
 
-/// Has the files written in their place that are made in this folder from now on.
+/// Disables copy-on-write for all files that are later created in the given directory.
 ///
 /// # Errors
 /// See [`write_in_place`].
@@ -40,24 +40,24 @@ pub fn write_new_files_in_place(folder: &Path) -> io::Result<()> {
     if copies_on_write(&folder)? { set(&folder) } else { Ok(()) }
 }
 
-/// Whether a file or folder is on btrfs.
+/// Returns `true` if the file or directory is on btrfs.
 ///
 /// # Errors
-/// The file system does not say.
+/// Fails if the file system type cannot be queried.
 pub fn is_on_btrfs(file: impl AsFd) -> io::Result<bool> {
     Ok(fstatfs(file)?.f_type == BTRFS)
 }
 
-/// Whether the file system writes what changes in this file to a new place.
+/// Returns `true` if `file` is on btrfs and has copy-on-write enabled.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn copies_on_write(file: &File) -> io::Result<bool> {
     Ok(is_on_btrfs(file)? && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
 }
 
 fn set(file: impl AsFd) -> io::Result<()> {
-    // A compressed block never fits into its place again.
+    // Disable compression too, because compressed blocks cannot be overwritten in place.
     let flags = (ioctl_getflags(&file)? - IFlags::COMPRESSED) | IFlags::NOCOW;
     Ok(ioctl_setflags(file, flags)?)
 }

@@ -1,9 +1,8 @@
-//! What replicas and agents have in common: settings in layers, logs, atomic writes, file locks, failpoints for tests,
-//! panics that are caught, and text and file names of users.
+//! Utilities shared by replicas and agents: layered settings, logging, atomic writes, file locks, failpoints, panic
+//! handling, and the handling of user-supplied text and paths.
 //!
-//! Each process has a schema of its own and a struct that the schema fills.
-//!
-//! Never here: what a setting is for. Nothing of ours is imported.
+//! This crate depends on no other Remuda crate and defines no settings itself. Each process declares its own schema and
+//! the struct that the schema fills.
 
 pub mod address;
 pub mod atomic_file;

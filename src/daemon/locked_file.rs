@@ -1,14 +1,13 @@
-//! A file lock (`flock`) that ends when its holder drops it.
+//! A guard that releases a file lock (`flock`) when it is dropped.
 //!
-//! Closing the file is not enough. The lock belongs to all copies of the descriptor, and a child that another thread starts has one
-//! until its `exec`: on a busy machine, whoever asks next is told that the lock is taken.
-//!
-//! Never here: taking the lock, or waiting for it.
+//! Closing the file is not enough. The lock belongs to all copies of the descriptor, and a child process forked by
+//! another thread holds a copy until it calls `exec`. On a busy machine, the next attempt to take the lock could then
+//! fail.
 
 use std::fs::File;
 use std::ops::Deref;
 
-/// A file that this process has locked, and unlocks when this is dropped.
+/// A file that this process has locked. The lock is released on drop.
 #[derive(Debug)]
 pub struct LockedFile(pub File);
 
@@ -22,7 +21,7 @@ impl Deref for LockedFile {
 
 impl Drop for LockedFile {
     fn drop(&mut self) {
-        // Where this fails, the lock ends with the last copy.
+        // If unlocking fails, the lock is still released when the last copy of the descriptor is closed.
         let _ = self.0.unlock();
     }
 }

@@ -1,18 +1,17 @@
-//! Standard error: log lines, and other messages for people.
+//! Non-blocking output of log lines and user messages to standard error.
 //!
-//! Its reader may be slow, stuck or gone, and the disk full. So lines go into a bounded queue, and a thread of its own writes
-//! them. Lines that cannot be written are counted, in a metric and, once lines get through again, in the log.
+//! The reader of standard error may be slow, stuck or gone, and the disk may be full. Lines therefore go into a bounded
+//! queue, and a dedicated thread writes them. Lines that cannot be written are counted in a metric, and reported in the
+//! log once writes succeed again.
 //!
 //! ```text
-//!   any task ──event──> queue ──all that is there──> writer ──> standard error
-//!                         └─ no room: lost, counted ─┘└─ refused: lost, counted
+//!   any task ──event──> queue ──all queued lines──> writer ──> standard error
+//!                         └─ full: lost, counted      └─ write failed: lost, counted
 //! ```
 //!
-//! Invariants
-//! * Taking a line waits for nothing but a short lock, and never fails.
-//! * Each event is one line, whatever text of others it carries.
-//!
-//! Never here: what is logged, and in which form.
+//! # Invariants
+//! * Queuing a line never fails, and waits only for a briefly held lock.
+//! * Each event is written as one line, whatever untrusted text it contains.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,22 +26,25 @@ use queue::Queue;
 use stderr::Stderr;
 use writer::Writer;
 
-/// Bytes that may wait to be written: a third of a second of a busy leader's log at its most verbose, and hours at `info`.
+/// The capacity of the log queue in bytes. This holds about a third of a second of a busy leader's most verbose output,
+/// or hours of output at level `info`.
 const BYTES: usize = 1 << 20;
-/// How long the end of the process may wait for its last lines to be written.
+/// How long an exiting process waits for its last log lines to be written.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 static LOG: Queue = Queue::new(BYTES);
-/// The thread that writes has begun.
+/// Whether the writer thread has been started.
 static STARTED: AtomicBool = AtomicBool::new(false);
-/// Messages for people go through the queue as well.
+/// Whether this process is a long-running service, in which case user messages also go through the queue.
 static SERVES: AtomicBool = AtomicBool::new(false);
 
-/// Starts the thread that writes [`Lines`]; before that they are only kept. `serves` is true of processes that others rely
-/// on: there, messages for people go the same way. A command that ends anyway waits until they are read.
+/// Starts the thread that writes [`Lines`] to standard error. Until then, lines are only queued.
+///
+/// Set `is_service` for long-running processes that must not block, so that messages from [`say`] go through the queue
+/// too. A short-lived command writes those messages directly and waits for the reader.
 ///
 /// # Errors
-/// There is no thread for it, or no descriptor.
+/// Fails if the thread cannot be spawned or standard error cannot be duplicated.
 pub fn start(serves: bool) -> io::Result<()> {
     let mut writer = Writer::new(&LOG, Stderr::open(serves)?);
     let tell = |lines: u64| tracing::warn!(lines, "log lines were lost: standard error did not take them in time");
@@ -56,7 +58,7 @@ pub fn start(serves: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes log lines; each write is one event.
+/// A writer that queues log lines. Each call to `write` must contain exactly one event.
 #[derive(Debug, Clone, Copy)]
 pub struct Lines;
 
@@ -76,24 +78,25 @@ pub fn say(message: &str) {
     if SERVES.load(Ordering::Acquire) {
         message.lines().for_each(|line| LOG.push(line.as_bytes()));
     } else {
-        // In one piece, since others may write there too. Nothing is left to be done about a reader that is gone.
+        // Use a single write, because other processes may share standard error. Nothing can be done if the reader is
+        // gone.
         let _ = io::stderr().write_all(format!("{message}\n").as_bytes());
     }
 }
 
-/// How many lines were lost since the process began.
+/// Returns the number of log lines lost since the process started.
 pub fn lines_lost() -> u64 {
     LOG.counts().lost
 }
 
-/// Waits until every line is written, but not for long: to be called before the process ends.
+/// Waits briefly for all queued lines to be written. Call this before the process exits.
 pub fn flush() {
     if STARTED.load(Ordering::Acquire) {
         LOG.wait(PATIENCE);
     }
 }
 
-/// Ends the process as a crash does, with its last lines written if that is possible.
+/// Tries to flush the queued lines, then aborts the process.
 pub fn abort() -> ! {
     flush();
     std::process::abort()

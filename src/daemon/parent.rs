@@ -1,14 +1,13 @@
-//! The end of the parent process, for daemons that end with it.
-//!
-//! Never here: what a daemon does then.
+//! Detects the exit of the parent process, for daemons that must exit with it.
 
 use std::io;
 
-/// Calls `then` at the end of standard input, a pipe that only the parent holds open.
+/// Calls `on_exit` when standard input reaches end of file. Standard input must be a pipe that only the parent process
+/// holds open.
 pub fn at_end(then: impl FnOnce() + Send + 'static) {
-    // A thread, because a read of standard input cannot be cancelled. It ends with the process.
+    // Use a thread because a read from standard input cannot be cancelled. The thread ends with the process.
     std::thread::spawn(move || {
-        // A pipe that cannot be read has ended as well.
+        // A read error counts as end of file.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         then();
     });

@@ -1,21 +1,19 @@
-//! Settings from a file, the environment and flags, read against a schema.
+//! Reads settings from a file, environment variables and flags, and validates them against a schema.
 //!
-//! A schema lists every key once, with its form, its default and its meaning. Each layer is read against it: the TOML file,
-//! then variables `PREFIX__SECTION__KEY`, then flags; a later layer replaces what an earlier one says. All problems are
-//! reported at once, each with file and line, variable or flag, and with its key: an operator who starts a process on twenty
-//! machines should not find them one by one.
+//! A schema lists every key once, with its type ([`Form`]), default and description. The layers are read in order: the
+//! TOML file, then variables named `PREFIX__SECTION__KEY`, then flags. A later layer overrides an earlier one. All
+//! problems are reported together, each with its key and its file and line, variable or flag, so that an operator does
+//! not have to find them one at a time.
 //!
 //! ```text
-//!   file ──────┐  walked once, with lines
-//!   variables ─┼──> checked against the schema ──> one table, and where each value stands ──> a struct ──> its rules
-//!   flags ─────┘                                                                              (serde)      (the owner's)
+//!   file ──────┐  parsed once, with line numbers
+//!   variables ─┼──> checked against the schema ──> one table, with the origin of each value ──> a struct ──> its own checks
+//!   flags ─────┘                                                                                (serde)      (by the caller)
 //! ```
 //!
-//! Invariants
-//! * What [`Schema::read`] returns has only keys of the schema, each of its form, and every key that has to be there.
-//! * A wrong value is reported even where a later layer replaces it: the file should be right by itself.
-//!
-//! Never here: the keys; each process has its own.
+//! # Invariants
+//! * The result of [`Schema::read`] contains every required key, no unknown keys, and only valid values.
+//! * An invalid value is reported even if a later layer overrides it, because the file should be valid by itself.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -38,43 +36,46 @@ pub use form::{Check, Form, ListCheck};
 pub use problem::{ConfigError, Origin, Problem, line};
 pub use quotes::unquote;
 
-/// One setting.
+/// The definition of one setting in a schema.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
-    /// Its path, for example `raft.heartbeat_ms`. A key of a list of tables begins with the list's path and a dot.
+    /// The dotted path of the setting, such as `raft.heartbeat_ms`. A key inside a list of tables is prefixed with the
+    /// list's path and a dot.
     pub path: &'static str,
-    /// What its value must look like.
+    /// The type of the value and the constraints on it.
     pub form: Form,
-    /// What follows when it is set nowhere.
+    /// The behavior when no layer sets this key.
     pub unset: Unset,
-    /// What it means.
+    /// The description shown to users.
     pub meaning: &'static str,
 }
 
-/// What follows when a key is set nowhere.
+/// The behavior of a setting that no layer sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unset {
-    /// The process does not start.
+    /// The setting is required, and the process does not start without it.
     Refused,
-    /// It has this value, written as in a flag.
+    /// The setting takes this default value, written as it would be in a flag.
     Default(&'static str),
-    /// It has no value.
+    /// The setting is optional and has no default.
     Allowed,
 }
 
-/// All settings of one kind of process.
+/// The definitions of all settings for one kind of process.
 #[derive(Debug, Clone, Copy)]
 pub struct Schema {
-    /// Every key there is.
+    /// All keys that the schema allows.
     pub keys: &'static [Key],
-    /// What its variables begin with, up to the two underscores: `REMUDA_SERVER__` + `RAFT__HEARTBEAT_MS`.
+    /// The prefix of the environment variables, including its two trailing underscores. For example,
+    /// `REMUDA_SERVER__RAFT__HEARTBEAT_MS` has the prefix `REMUDA_SERVER__`.
     pub prefix: &'static str,
 }
 
-/// Declares settings once: a [`Schema`], and the structs that it fills.
+/// Declares a [`Schema`] together with the structs that it fills.
 ///
-/// A field is `name: Type = form, unset;`. Its comment is the key's meaning, which users read in the reference. `in` gives what the
-/// keys of a struct begin with. The fields after `..` hold other structs, and are no keys.
+/// Each field is written as `name: Type = form, unset;`, and its doc comment becomes the key's description in the
+/// reference manual. The literal after `in` is the prefix of the struct's keys. Fields after `..` hold nested structs
+/// and are not keys themselves.
 #[macro_export]
 macro_rules! settings {
     (
@@ -109,25 +110,25 @@ macro_rules! settings {
     };
 }
 
-/// Where settings come from, in the order in which they lie over each other.
+/// The sources of settings, from lowest to highest precedence.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The file; `-` is standard input.
+    /// The path of the settings file, or `-` for standard input.
     pub file: Option<PathBuf>,
-    /// The environment; only what begins with the schema's prefix counts, and only what is not empty.
+    /// The environment variables. Only non-empty variables that begin with the schema's prefix are used.
     pub environment: Vec<(OsString, OsString)>,
-    /// Keys with values; of two for one key the later counts.
+    /// The key-value pairs given as flags. If a key occurs twice, the later value wins.
     pub flags: Vec<(String, String)>,
 }
 
 impl Sources {
-    /// This file, this process's environment, and these flags.
+    /// Combines `file` and `flags` with the environment of the current process.
     pub fn of_process(file: Option<&Path>, flags: Vec<(String, String)>) -> Self {
         Self { file: file.map(Path::to_path_buf), environment: std::env::vars_os().collect(), flags }
     }
 }
 
-/// Values that are of their forms, and where each of them stands.
+/// Validated settings, with the file, variable or flag that set each one.
 #[derive(Debug)]
 pub struct Settings {
     values: Table,
@@ -136,10 +137,10 @@ pub struct Settings {
 }
 
 impl Schema {
-    /// Reads all layers.
+    /// Reads and validates the settings from all sources.
     ///
     /// # Errors
-    /// The file cannot be read, or everything that is wrong in any layer.
+    /// Fails if the file cannot be read. Otherwise, returns all problems found in any layer.
     pub fn read(&self, sources: &Sources) -> Result<Settings, ConfigError> {
         let mut settings = self.defaults();
         let mut problems = Vec::new();
@@ -150,7 +151,8 @@ impl Schema {
             settings.file = Some(named.to_path_buf());
             self.read_file(&named, &text, &mut settings, &mut problems);
         }
-        // Scripts, CI systems and unit files set what they do not know to nothing.
+        // Treat empty variables as unset, because scripts, CI systems and unit files set unknown values to the empty
+        // string.
         for (name, value) in sources.environment.iter().filter(|(_, value)| !value.is_empty()) {
             let Some(key) = name.to_str().and_then(|name| name.strip_prefix(self.prefix)) else { continue };
             let key = key.to_ascii_lowercase().replace("__", ".");
@@ -167,7 +169,7 @@ impl Schema {
             settings.lay(key, value, Origin::Flag, &mut problems);
         }
         for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
-            // A value that was refused is there, however wrong.
+            // A key with an invalid value has already been reported, so do not also report it as missing.
             if !settings.origins.contains_key(key.path) {
                 problems.push(settings.problem(key.path, format!("must be set. {}", key.meaning)));
             }
@@ -175,7 +177,7 @@ impl Schema {
         if problems.is_empty() { Ok(settings) } else { Err(ConfigError::Problems(problems)) }
     }
 
-    /// What holds where nothing is set, without the keys that have to be.
+    /// Returns the default settings. Keys without a default are left out, even if they are required.
     pub fn defaults(&self) -> Settings {
         let mut settings = Settings { values: Table::new(), origins: BTreeMap::new(), file: None };
         for key in self.keys {
@@ -193,7 +195,7 @@ impl Schema {
             let origin = place(error.span().map_or(0, |span| span.start));
             problems.push(Problem { origin, key: "TOML".to_owned(), problem: error.message().to_owned() });
         }
-        // What is left of a broken file would be blamed for what it cannot help.
+        // Skip validation after a syntax error, because the partially parsed file would cause misleading errors.
         if errors.is_empty() {
             let mut walk = walk::Walk { schema: self, place: &place, settings, problems };
             walk.section("", table.get_ref());
@@ -208,7 +210,7 @@ impl Schema {
         }
     }
 
-    /// A value of a variable or a flag.
+    /// Parses the value of a variable or flag for the key `path`.
     fn parse(&self, path: &str, text: &str) -> Result<Value, String> {
         let key = self.find(path).ok_or_else(|| self.unknown(path))?;
         if self.is_nested(path) {
@@ -221,13 +223,13 @@ impl Schema {
         self.keys.iter().find(|key| key.path == path)
     }
 
-    /// Whether the key stands in each table of a list.
+    /// Returns `true` if the key `path` belongs to the entries of a list of tables.
     fn is_nested(&self, path: &str) -> bool {
         let lists = self.keys.iter().filter(|key| matches!(key.form, Form::Tables));
         lists.map(|list| list.path).any(|list| path.strip_prefix(list).is_some_and(|rest| rest.starts_with('.')))
     }
 
-    /// The problem of a key that there is not; names a similar one.
+    /// Returns the error message for an unknown key, suggesting a similar key if there is one.
     fn unknown(&self, path: &str) -> String {
         let last = |path: &str| path.rsplit('.').next().unwrap_or_default().to_owned();
         let word = last(path);
@@ -241,24 +243,25 @@ impl Schema {
 }
 
 impl Settings {
-    /// The settings as the struct that the schema describes.
+    /// Deserializes the settings into the struct that the schema describes.
     ///
     /// # Errors
-    /// The struct and the schema disagree: a defect of this program.
+    /// Fails if the struct does not match the schema, which is a bug in the program.
     pub fn build<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         Value::Table(self.values.clone()).try_into().map_err(ConfigError::Schema)
     }
 
-    /// Fails where the owner's rules found something; each finding is a key and what is wrong with it.
+    /// Converts the results of the caller's own validation into an error. Each item of `found` is a key and a
+    /// description of its problem.
     ///
     /// # Errors
-    /// The findings, each where its key was set.
+    /// If `found` is not empty, returns its problems, each with the location at which the key was set.
     pub fn judge<K: AsRef<str>>(&self, found: impl IntoIterator<Item = (K, String)>) -> Result<(), ConfigError> {
         let problems: Vec<_> = found.into_iter().map(|(key, problem)| self.problem(key.as_ref(), problem)).collect();
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }
     }
 
-    /// Lays one value over what is there.
+    /// Overrides the setting `key` with `value`, or records a problem if the value is invalid.
     fn lay(&mut self, key: &str, value: Result<Value, String>, origin: Origin, problems: &mut Vec<Problem>) {
         match value {
             Ok(value) => put(&mut self.values, key, value),
@@ -267,7 +270,8 @@ impl Settings {
         self.origins.insert(key.to_owned(), origin);
     }
 
-    /// A problem with `key` where it was set, or where what is around it was.
+    /// Creates a problem for `key`, located where the key was set or else where its closest enclosing table or list
+    /// was.
     fn problem(&self, key: &str, problem: String) -> Problem {
         let mut around = key;
         let origin = loop {
@@ -281,7 +285,7 @@ impl Settings {
     }
 }
 
-/// Sets the value at a path, making the tables on the way.
+/// Sets the value at the dotted `path`, creating intermediate tables as needed.
 fn put(table: &mut Table, path: &str, value: Value) {
     match path.split_once('.') {
         None => {

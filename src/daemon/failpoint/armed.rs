@@ -1,4 +1,4 @@
-//! The failpoints that the environment has armed.
+//! The debug-build implementation of failpoints, which reads their configuration from the environment.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::places;
 
-/// What happens at a place.
+/// The action that a failpoint performs when it triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Abort,
@@ -29,16 +29,16 @@ impl Action {
     }
 }
 
-/// An armed place.
+/// A failpoint that the environment has enabled.
 #[derive(Debug)]
 pub(super) struct Failpoint {
     pub(super) action: Action,
-    /// The only hit that acts, counted from 1; all of them if absent.
+    /// The number of the only hit that triggers the action, counted from 1. If `None`, every hit does.
     pub(super) only: Option<u64>,
     hits: AtomicU64,
 }
 
-/// Passes the place `name`, and acts as the environment says. `error` is passed over.
+/// Performs the action configured for the failpoint `name`, if any. The `error` action is ignored.
 pub fn hit(name: &'static str) {
     if let Some(action) = due(name)
         && action != Action::Error
@@ -47,7 +47,7 @@ pub fn hit(name: &'static str) {
     }
 }
 
-/// Passes the place `name`; true if its operation shall be taken as failed.
+/// Performs the action configured for the failpoint `name`, and returns `true` if the caller should simulate a failure.
 pub fn fails(name: &'static str) -> bool {
     let Some(action) = due(name) else { return false };
     perform(name, action);
@@ -61,7 +61,7 @@ fn due(name: &'static str) -> Option<Action> {
         parse(&text).unwrap_or_else(|reason| panic!("REMUDA_FAILPOINTS: {reason}"))
     });
     let failpoint = armed.get(name)?;
-    // A hit before the gate is there does not count.
+    // Hits do not count until the gate file exists.
     if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_open(Path::new(&gate), name)) {
         return None;
     }
@@ -69,7 +69,8 @@ fn due(name: &'static str) -> Option<Action> {
     failpoint.only.is_none_or(|only| only == hits).then_some(failpoint.action)
 }
 
-/// A file is the gate of all places, a folder has one for each.
+/// Returns `true` if the gate is open for the failpoint `name`. A gate file opens all failpoints, while a gate
+/// directory needs one file per failpoint.
 pub(super) fn is_open(gate: &Path, name: &str) -> bool {
     if gate.is_dir() { gate.join(name).exists() } else { gate.exists() }
 }

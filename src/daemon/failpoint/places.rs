@@ -1,11 +1,12 @@
-//! Every failpoint of replicas and of agents.
+//! The names of all failpoints in replicas and agents.
 //!
-//! One list for both, since one environment serves a whole cluster: a name that is in neither part is a mistake in a test.
+//! Both lists are kept here because one environment configures a whole cluster, and a name that is in neither list is a
+//! mistake in a test.
 //!
-//! Invariants
-//! * Sorted; each place stands at one line of the code (a test compares).
+//! # Invariants
+//! * The lists are sorted, and each failpoint occurs on exactly one line of the code. A test checks this.
 
-/// Places of a replica. A suite that kills it everywhere iterates over this list.
+/// The failpoints of a replica. The crash tests iterate over this list to kill a replica at every point.
 pub const SERVER: &[&str] = &[
     "bootstrap.before_command",
     "bootstrap.before_initialize",
@@ -51,7 +52,7 @@ pub const SERVER: &[&str] = &[
     "state.snapshot.before_rename",
 ];
 
-/// Places of an agent and its supervisors, all beginning with `agent.`.
+/// The failpoints of an agent and its supervisors. All of their names begin with `agent.`.
 pub const AGENT: &[&str] = &[
     "agent.cache.after_part_kept",
     "agent.cache.after_part_taken",

@@ -1,9 +1,7 @@
-//! Lines that wait to be written: bytes up to a bound, and counts.
+//! A bounded queue of log lines that are waiting to be written.
 //!
-//! Invariants
-//! * Lines are written in the order in which they were taken.
-//!
-//! Never here: writing.
+//! # Invariants
+//! * Lines are written in the order in which they were queued.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -13,18 +11,19 @@ use std::time::{Duration, Instant};
 use crate::escape;
 
 thread_local! {
-    /// This thread reports lost lines: that always has room, since there is one such line at a time.
+    /// Whether this thread is reporting lost lines. The report may exceed the queue's capacity, because there is only
+    /// one at a time.
     static REPORTS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The queue.
+/// A queue of log lines with a capacity in bytes.
 #[derive(Debug)]
 pub(super) struct Queue {
     bytes: usize,
     state: Mutex<State>,
-    /// There is something to write.
+    /// Notified when lines are added to the queue.
     filled: Condvar,
-    /// Something was written or lost.
+    /// Notified when a batch of lines has been written or lost.
     settled: Condvar,
 }
 
@@ -32,41 +31,41 @@ pub(super) struct Queue {
 struct State {
     text: Vec<u8>,
     counts: Counts,
-    /// Lines that had no room since the writer last asked.
+    /// The number of lines dropped because the queue was full, since the writer last took a batch.
     refused: u64,
-    /// The writer waits for `filled`.
+    /// Whether the writer is waiting on `filled`.
     idle: bool,
 }
 
-/// Lines since the process began.
+/// Counts of log lines since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counts {
-    /// Taken into the queue.
+    /// The number of lines accepted into the queue.
     pub(super) taken: u64,
-    /// Of those, written or lost.
+    /// The number of accepted lines that have been either written or lost.
     pub(super) settled: u64,
-    /// Lost, taken or not.
+    /// The number of lines lost, because the queue was full or because the write failed.
     pub(super) lost: u64,
 }
 
-/// What the writer has taken out.
+/// Describes a batch of lines that the writer has removed from the queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LineBatch {
-    /// All lines up to this one.
+    /// The total number of lines accepted up to the end of this batch.
     up_to: u64,
-    /// Lines that had no room meanwhile.
+    /// The number of lines dropped since the previous batch because the queue was full.
     pub(super) refused: u64,
 }
 
 impl Queue {
-    /// An empty queue with room for so many bytes.
+    /// Creates an empty queue with the given capacity.
     pub(super) const fn new(bytes: usize) -> Self {
         let counts = Counts { taken: 0, settled: 0, lost: 0 };
         let state = State { text: Vec::new(), counts, refused: 0, idle: false };
         Self { bytes, state: Mutex::new(state), filled: Condvar::new(), settled: Condvar::new() }
     }
 
-    /// Takes an event as one line, if there is room.
+    /// Queues `event` as a single line, or drops and counts it if the queue is full.
     pub(super) fn push(&self, event: &[u8]) {
         let line = one_line(event);
         let mut state = self.lock();
@@ -80,7 +79,7 @@ impl Queue {
         state.counts.taken += 1;
         let wake = std::mem::take(&mut state.idle);
         drop(state);
-        // Waking a thread is a system call: only one that waits is worth it.
+        // Waking a thread costs a system call, so notify the writer only if it is waiting.
         if wake {
             self.filled.notify_one();
         }
@@ -98,7 +97,7 @@ impl Queue {
         LineBatch { up_to: state.counts.taken, refused: std::mem::take(&mut state.refused) }
     }
 
-    /// What was taken out is written, but for so many lines.
+    /// Records that a batch has been written, except for `lost` lines.
     pub(super) fn settle(&self, taken: LineBatch, lost: u64) {
         let mut state = self.lock();
         state.counts.settled = taken.up_to;
@@ -107,7 +106,7 @@ impl Queue {
         self.settled.notify_all();
     }
 
-    /// Lets `report` log that lines were lost, even if there is no room.
+    /// Runs `report`, allowing it to log even if the queue is full.
     pub(super) fn with_room(report: impl FnOnce()) {
         REPORTS.set(true);
         report();
@@ -118,7 +117,7 @@ impl Queue {
         self.lock().counts
     }
 
-    /// Waits until all that was taken is settled. False where it takes longer than `patience`.
+    /// Waits until every queued line has been written or lost. Returns `false` if `timeout` elapses first.
     pub(super) fn wait(&self, patience: Duration) -> bool {
         let until = Instant::now() + patience;
         let mut state = self.lock();
@@ -137,8 +136,8 @@ impl Queue {
     }
 }
 
-/// An event without its end of line, and with those inside it escaped: text of users and jobs must not pass for lines of
-/// the log, nor steer a terminal.
+/// Strips the trailing newline from `event` and escapes its control characters, so that text from users and jobs cannot
+/// forge log lines or control a terminal.
 fn one_line(event: &[u8]) -> Cow<'_, [u8]> {
     let event = event.strip_suffix(b"\n").unwrap_or(event);
     let text = String::from_utf8_lossy(event);

@@ -1,6 +1,4 @@
-//! The file descriptor of standard error, with the flags that it was given.
-//!
-//! Never here: what is written.
+//! A blocking writer for a duplicate of the standard error descriptor.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,17 +7,19 @@ use std::os::fd::AsFd as _;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
-/// A descriptor of its own: the lock of `std::io::stderr` would be held for as long as a reader is stuck.
+/// A duplicate of the standard error descriptor. Using `std::io::stderr` would hold its lock for as long as the reader
+/// is stuck.
 #[derive(Debug)]
 pub(super) struct Stderr(File);
 
 impl Stderr {
-    /// `serves`: the process is there for long, and has the file to itself.
+    /// Duplicates standard error. Set `is_service` for a long-running process that does not share the file with other
+    /// programs.
     pub(super) fn open(serves: bool) -> io::Result<Self> {
         let file = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        // Where the file is cut down while this process has it open, as by logrotate's `copytruncate`, the next line
-        // belongs at its new end, not after a hole as long as the old text. The flag is one for all who share the file: a
-        // command leaves it alone, since the next program of its script may not be able to copy into a file that has it.
+        // If the file is truncated while it is open, as by logrotate's `copytruncate`, the next line must go to the new
+        // end instead of leaving a hole. The append flag affects everyone who shares the descriptor, so short-lived
+        // commands leave it alone: the next program in a script may be unable to copy into a file that has it.
         if serves
             && file.metadata().is_ok_and(|meta| meta.is_file())
             && let Ok(flags) = fcntl_getfl(&file)
@@ -31,7 +31,7 @@ impl Stderr {
 }
 
 impl Write for Stderr {
-    /// Waits also where another program that has the same pipe or terminal has made it non-blocking.
+    /// Writes `text`, blocking even if another program that shares the pipe or terminal has made it non-blocking.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         loop {
             match self.0.write(text) {

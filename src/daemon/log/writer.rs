@@ -1,28 +1,26 @@
-//! Writes the lines of the queue, and reports lost lines once lines get through again.
+//! Writes queued log lines, and reports lost lines once writes succeed again.
 //!
-//! Invariants
-//! * After a line that was cut off another begins on a line of its own.
-//!
-//! Never here: where to.
+//! # Invariants
+//! * After a partially written line, the next line starts on a new line.
 
 use std::io::{self, Write};
 
 use super::queue::Queue;
 
-/// Room that is kept between two batches; more is given back.
+/// The largest batch buffer, in bytes, that is kept for reuse. A larger buffer is freed.
 const KEPT: usize = 256 << 10;
 
-/// The writer of the queue.
+/// Drains the log queue into an output.
 #[derive(Debug)]
 pub(super) struct Writer<'q, W> {
     queue: &'q Queue,
     out: W,
     batch: Vec<u8>,
-    /// The last line that was written has no end.
+    /// Whether the last line was only partially written and lacks its newline.
     cut: bool,
-    /// Lost lines that the log does not report yet.
+    /// The number of lost lines that have not been reported in the log yet.
     unreported: u64,
-    /// Those of them in a report that is not written yet.
+    /// The number of unreported lines covered by a report that is queued but not yet written.
     reporting: u64,
 }
 
@@ -31,7 +29,7 @@ impl<'q, W: Write> Writer<'q, W> {
         Self { queue, out, batch: Vec::new(), cut: false, unreported: 0, reporting: 0 }
     }
 
-    /// Waits for lines and writes them. `report` logs how many were lost.
+    /// Waits for a batch of lines and writes it. Calls `report` to log the number of lost lines, if there are any.
     pub(super) fn write(&mut self, report: impl FnOnce(u64)) {
         let taken = self.queue.take(&mut self.batch);
         let (written, done) = self.write_batch();
@@ -51,7 +49,7 @@ impl<'q, W: Write> Writer<'q, W> {
         }
     }
 
-    /// How many bytes of the batch were written, and whether that is all.
+    /// Writes the current batch. Returns the number of bytes written and whether that was the whole batch.
     fn write_batch(&mut self) -> (usize, bool) {
         if self.cut && put(&mut self.out, b"\n").is_none() {
             return (0, false);
@@ -69,7 +67,7 @@ impl<'q, W: Write> Writer<'q, W> {
     }
 }
 
-/// Writes something of `text`; how much, or nothing where it is refused.
+/// Writes a prefix of `text` and returns its length, or `None` if the write fails.
 fn put(out: &mut impl Write, text: &[u8]) -> Option<usize> {
     loop {
         match out.write(text) {
@@ -89,7 +87,7 @@ fn lines(text: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// A disk with room for so many bytes.
+    /// A fake disk with a limited capacity.
     struct Disk {
         text: Vec<u8>,
         room: usize,
@@ -139,7 +137,7 @@ mod tests {
         };
         ["one", "two", "too long"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
-        // A writer waits where there is nothing.
+        // Check this first, because the writer would block on an empty queue.
         assert!(queue.counts().taken > queue.counts().settled, "it is not reported");
         writer.write(|_| panic!("nothing more was lost"));
         assert_eq!(String::from_utf8_lossy(&writer.out), "one\ntwo\nothers\n1 lost\n");

@@ -1,9 +1,7 @@
-//! What values look like, in the file and as text.
+//! The types of setting values, and how they are parsed from TOML and from the text of variables and flags.
 //!
-//! Invariants
-//! * Both ways give the same value: a flag and the file cannot mean different things.
-//!
-//! Never here: which key takes which form.
+//! # Invariants
+//! * A value has the same meaning in the file as in a variable or flag.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,53 +12,54 @@ use toml::{Spanned, Table, Value};
 use crate::address::with_bracket_hint;
 use crate::files;
 
-/// Says what is wrong with a text, if anything.
+/// A function that validates a string and returns a description of the problem if it is invalid.
 pub type Check = fn(&str) -> Result<(), String>;
 
-/// Says what is wrong with a list of texts, if anything.
+/// A function that validates a list of strings and returns a description of the problem if it is invalid.
 pub type ListCheck = fn(&[String]) -> Result<(), String>;
 
-/// What a value must look like.
+/// The type of a setting's value and the constraints on it.
 #[derive(Debug, Clone, Copy)]
 pub enum Form {
-    /// A whole number within bounds.
+    /// An integer within an inclusive range.
     Number {
-        /// The least.
+        /// The smallest allowed value.
         min: u64,
-        /// The most.
+        /// The largest allowed value.
         max: u64,
     },
-    /// `true` or `false`.
+    /// A boolean, written as `true` or `false`.
     Flag,
-    /// A path of the file system, not empty. `~` is the home folder.
+    /// A non-empty file system path. A leading `~` expands to the home directory.
     Path,
-    /// `ip:port`.
+    /// A socket address, written as `ip:port`.
     Address,
-    /// One of a few words.
+    /// One of a fixed set of keywords.
     Word(&'static [&'static str]),
-    /// A text that this check accepts.
+    /// A string that the given function validates.
     Text(Check),
-    /// A list of texts that this check accepts; in variables and flags one text, cut at white space and at these characters.
+    /// A list of strings. In a variable or flag, the items are separated by whitespace or by one of the characters in
+    /// `between`.
     List {
-        /// What else stands between two of them.
+        /// The characters that separate items, in addition to whitespace.
         between: &'static [char],
-        /// What they must be.
+        /// The function that validates the list.
         check: ListCheck,
     },
-    /// A table of texts; only in the file.
+    /// A table of strings. It can only be set in the file.
     Table,
-    /// A list of tables, whose keys the schema lists under this one's path; only in the file.
+    /// A list of tables, whose keys the schema lists under this setting's path. It can only be set in the file.
     Tables,
 }
 
-/// What is wrong with a value of the file, and at which byte.
+/// A problem with a value in the settings file, and its byte offset.
 pub(super) struct Fault {
     pub(super) at: usize,
     pub(super) problem: String,
 }
 
 impl Form {
-    /// The value that a text means.
+    /// Parses and validates the text of a variable, flag or default.
     pub(super) fn parse(&self, text: &str) -> Result<Value, String> {
         let checked = |check: &Check| check(text).map(|()| Value::String(text.to_owned()));
         match self {
@@ -77,7 +76,8 @@ impl Form {
         }
     }
 
-    /// The value that stands in the file. A list of tables is not read here: its keys are the schema's.
+    /// Validates and converts a value from the settings file. Lists of tables are not handled here, because their keys
+    /// are defined by the schema.
     pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, Fault> {
         let at = found.span().start;
         let value = match (self, found.get_ref()) {
@@ -125,7 +125,7 @@ impl Form {
         entries.collect::<Result<Table, _>>().map(Value::Table)
     }
 
-    /// A text within a list or a table.
+    /// Returns an item of a list or table as a string, or fails if it has another type.
     fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, Fault> {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
@@ -155,7 +155,7 @@ impl Form {
     }
 }
 
-/// A path; one that begins with `~` lies in the home folder of the process's user.
+/// Converts `text` to a path value, expanding a leading `~` to the current user's home directory.
 fn path(text: &str) -> Result<Value, String> {
     let located = files::locate(Path::new(text))?;
     let located = located.into_os_string().into_string();
@@ -166,7 +166,7 @@ fn list(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {
     check(&texts).map(|()| Value::Array(texts.into_iter().map(Value::String).collect()))
 }
 
-/// A value of the file as a message shows it.
+/// Formats a value from the settings file for an error message.
 pub(super) fn shown(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("{text:?}"),

@@ -1,57 +1,55 @@
-//! Problems with settings, and where they are: file and line, variable or flag.
-//!
-//! Never here: what is wrong.
+//! Errors in settings, and the file and line, variable or flag that caused them.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// Everything that is wrong with the settings.
+/// An error from reading or validating settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
+    /// The settings file cannot be read.
     #[error("{}: {source}", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the settings file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Settings are wrong.
+    /// One or more settings are invalid.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Problems(Vec<Problem>),
-    /// The schema and the struct that it fills contradict each other; a defect of this program.
+    /// The schema does not match the struct that it fills, which is a bug in the program.
     #[error("a bug in remuda: its settings contradict each other: {0}")]
     Schema(toml::de::Error),
 }
 
-/// One thing that is wrong.
+/// A problem with one setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Where it was set.
+    /// The location at which the setting was set.
     pub origin: Origin,
-    /// The key; `TOML` where the file's text is not TOML.
+    /// The key of the setting, or `TOML` for a syntax error in the file.
     pub key: String,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub problem: String,
 }
 
-/// Where a value comes from.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
-    /// A line of the file.
+    /// A line in the settings file.
     File {
-        /// The file.
+        /// The path of the settings file.
         path: PathBuf,
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// Nowhere in this file, nor elsewhere.
+    /// The settings file as a whole. Used for a key that is set neither in the file nor elsewhere.
     Whole(PathBuf),
-    /// A variable of the environment.
+    /// An environment variable.
     Variable(String),
-    /// A flag.
+    /// A command-line flag.
     Flag,
-    /// Set nowhere, and there is no file.
+    /// The key is not set anywhere, and there is no settings file.
     Nowhere,
 }
 
@@ -73,7 +71,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The line, from 1, of a byte of a text.
+/// Returns the line number, starting at 1, of the byte at `offset` in `text`.
 pub fn line(text: &str, at: usize) -> usize {
     text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
