@@ -154,7 +154,7 @@ mod tests {
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing };
-        assert!(file.write(b"x").is_err() && !temporary.exists(), "a folder is in the way");
+        assert!(file.write(b"x").is_err() && !temporary.exists(), "a directory is in the way");
     }
 
     #[test]

@@ -35,13 +35,13 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
     match first {
         b"~" => {
             let home = std::env::home_dir().filter(|home| home.is_absolute());
-            let home = home.ok_or("begins with ~, but this user has no home folder: write the path in full")?;
+            let home = home.ok_or("begins with ~, but this user has no home directory: write the path in full")?;
             let rest = parts.as_path();
             Ok(if rest.as_os_str().is_empty() { home } else { home.join(rest) })
         }
         // A bare file name such as `~build.json` does not refer to a home directory.
         [b'~', ..] if parts.next().is_some() => {
-            Err("begins with ~: write another user's folder in full, and a folder of that name as ./~".to_owned())
+            Err("begins with ~user, which is not expanded: write the path in full, or prefix it with ./ if the directory name starts with ~".to_owned())
         }
         _ => Ok(path.to_owned()),
     }
@@ -69,11 +69,11 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
         let above = fs::metadata(&folder)?;
         if above.mode() & SHARED == SHARED && ![rustix::process::geteuid().as_raw(), above.uid()].contains(&link.uid())
         {
-            return Err(io::Error::other("is another user's link in a folder that everybody may write to"));
+            return Err(io::Error::other("is another user's link in a world-writable directory, so it is not followed"));
         }
         path = folder.join(fs::read_link(&path)?);
     }
-    Err(io::Error::other("is a link that leads to itself"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 /// Returns `true` if `path` is `-`, which means standard input when reading and standard output when writing.
@@ -113,7 +113,7 @@ fn read_all(from: impl Read) -> io::Result<String> {
         }
         _ => String::from_utf8(bytes).ok(),
     };
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is no text in UTF-8"))
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is not valid UTF-8 text"))
 }
 
 /// Creates a directory that only its owner can enter. The parent of each new directory is synced, so that a crash
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_tilde_is_the_home_folder() {
-        let home = std::env::home_dir().expect("the user of the tests has a home folder");
+        let home = std::env::home_dir().expect("the test user has a home directory");
         let located = |path: &str| locate(Path::new(path));
         assert_eq!(located("~").as_ref(), Ok(&home));
         assert_eq!(located("~/x/y"), Ok(home.join("x/y")));

@@ -24,16 +24,16 @@ fn reason(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
     let place = mount.place;
     if mount.root.contains("/systemd-private-") {
         return Some(format!(
-            "This service has a folder {place} of its own, which ends with it, and does not see that of the machine \
-             (PrivateTmp=yes in its unit): name another folder"
+            "This service has a private {place} that is deleted when it stops, and cannot see the host's directory \
+             (PrivateTmp=yes in its unit): choose another directory"
         ));
     }
     if mount.root.contains("/systemd/inaccessible/") {
-        return Some(format!("This service is kept out of {place} (ProtectHome=yes in its unit): name another folder"));
+        return Some(format!("This service is not allowed to access {place} (ProtectHome=yes in its unit): choose another directory"));
     }
     let read_only = kind == io::ErrorKind::ReadOnlyFilesystem && mount.only_here;
     read_only
-        .then(|| format!("{place} is read-only for this service (ProtectSystem= in its unit): name another folder"))
+        .then(|| format!("{place} is read-only for this service (ProtectSystem= in its unit): choose another directory"))
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
@@ -74,7 +74,7 @@ mod tests {
         assert!(reason("/home/ops/backups", io::ErrorKind::PermissionDenied).contains("ProtectHome"));
         assert!(reason("/usr/backups", io::ErrorKind::ReadOnlyFilesystem).contains("ProtectSystem"));
         assert_eq!(reason("/usr/backups", io::ErrorKind::NotFound), "");
-        assert_eq!(reason("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem), "", "so it is for all");
+        assert_eq!(reason("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem), "", "the file system is read-only for everyone");
         assert_eq!(reason("/tmpfiles", io::ErrorKind::NotFound), "");
         let error = explain(Path::new("/none/x"), &io::ErrorKind::NotFound.into()).to_string();
         assert!(error.starts_with("/none/x: "), "{error}");

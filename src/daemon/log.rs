@@ -47,7 +47,7 @@ static SERVES: AtomicBool = AtomicBool::new(false);
 /// Fails if the thread cannot be spawned or standard error cannot be duplicated.
 pub fn start(serves: bool) -> io::Result<()> {
     let mut writer = Writer::new(&LOG, Stderr::open(serves)?);
-    let tell = |lines: u64| tracing::warn!(lines, "log lines were lost: standard error did not take them in time");
+    let tell = |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
     thread::Builder::new().name("log".to_owned()).spawn(move || {
         loop {
             writer.write(tell);

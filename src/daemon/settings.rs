@@ -182,7 +182,7 @@ impl Schema {
         let mut settings = Settings { values: Table::new(), origins: BTreeMap::new(), file: None };
         for key in self.keys {
             if let Unset::Default(text) = key.unset {
-                put(&mut settings.values, key.path, key.form.parse(text).expect("a default is of its key's form"));
+                put(&mut settings.values, key.path, key.form.parse(text).expect("the schema's default values are valid"));
             }
         }
         settings
@@ -293,7 +293,7 @@ fn put(table: &mut Table, path: &str, value: Value) {
         }
         Some((section, rest)) => {
             let section = table.entry(section).or_insert_with(|| Value::Table(Table::new()));
-            put(section.as_table_mut().expect("a schema's sections are no values"), rest, value);
+            put(section.as_table_mut().expect("a section of the schema is always a table"), rest, value);
         }
     }
 }

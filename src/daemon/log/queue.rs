@@ -156,7 +156,7 @@ mod tests {
         let line = |event: &str| String::from_utf8(one_line(event.as_bytes()).into_owned()).unwrap();
         assert_eq!(line("plain \t ümlaut\n"), "plain \t ümlaut");
         assert_eq!(line("a\r\n2026 ERROR forged\x1b[2J\n"), r"a\r\n2026 ERROR forged\u001b[2J");
-        assert_eq!(line("a\u{9b}2J\u{202e}b"), r"a\u009b2J\u202eb", "nor in any other way");
+        assert_eq!(line("a\u{9b}2J\u{202e}b"), r"a\u009b2J\u202eb", "Unicode control characters are escaped too");
         assert_eq!(line("{\"reason\":\"a\x7fb\"}\n"), r#"{"reason":"a\u007fb"}"#, "it is still JSON");
     }
 

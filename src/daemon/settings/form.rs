@@ -159,7 +159,7 @@ impl Form {
 fn path(text: &str) -> Result<Value, String> {
     let located = files::locate(Path::new(text))?;
     let located = located.into_os_string().into_string();
-    located.map(Value::String).map_err(|_| "lies in a home folder whose name is not UTF-8".to_owned())
+    located.map(Value::String).map_err(|_| "is in a home directory whose path is not valid UTF-8".to_owned())
 }
 
 fn list(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {

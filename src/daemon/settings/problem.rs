@@ -18,7 +18,7 @@ pub enum ConfigError {
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Problems(Vec<Problem>),
     /// The schema does not match the struct that it fills, which is a bug in the program.
-    #[error("a bug in remuda: its settings contradict each other: {0}")]
+    #[error("a bug in remuda: the settings do not match their schema: {0}")]
     Schema(toml::de::Error),
 }
 
