@@ -19,7 +19,7 @@ pub(super) enum Action {
 }
 
 impl Action {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Action::Abort => "abort",
             Action::Error => "error",
