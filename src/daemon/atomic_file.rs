@@ -63,12 +63,12 @@ impl AtomicFile<'_> {
     /// # Errors
     /// Returns any file system error. The old content is kept.
     pub fn exchange(&self, content: &[u8]) -> io::Result<()> {
-        self.write_over(content)?;
+        self.overwrite_temporary(content)?;
         match renameat_with(CWD, self.temporary, CWD, self.path, RenameFlags::EXCHANGE) {
-            Ok(()) => self.sync_name(),
+            Ok(()) => self.sync_directory(),
             // There is no old file yet. Write a second copy to reserve space for the next write. If that fails, the
             // next write allocates its own.
-            Err(Errno::NOENT) => self.rename().and_then(|()| self.write_over(content).or(Ok(()))),
+            Err(Errno::NOENT) => self.rename().and_then(|()| self.overwrite_temporary(content).or(Ok(()))),
             // The file system does not support `RENAME_EXCHANGE`.
             Err(Errno::INVAL | Errno::NOSYS) => self.rename(),
             Err(error) => Err(error.into()),
@@ -76,20 +76,20 @@ impl AtomicFile<'_> {
     }
 
     fn write_temporary(&self, content: &[u8]) -> io::Result<()> {
-        self.fill(self.open_temporary()?, content)
+        self.write_content(self.open_temporary()?, content)
     }
 
     /// Overwrites the temporary file, reusing its disk space where possible.
-    fn write_over(&self, content: &[u8]) -> io::Result<()> {
+    fn overwrite_temporary(&self, content: &[u8]) -> io::Result<()> {
         let file = self.open_temporary()?;
         // If copy-on-write cannot be disabled, the write allocates new space, which usually succeeds.
         let _ = in_place::write_in_place(&file);
-        match self.fill(file, content) {
+        match self.write_content(file, content) {
             Err(error) if is_full(&error) => {
                 // On other copy-on-write file systems, truncating the file frees the space of its old content.
                 let file = self.open_temporary()?;
                 file.set_len(0)?;
-                self.fill(file, content)
+                self.write_content(file, content)
             }
             written => written,
         }
@@ -99,7 +99,7 @@ impl AtomicFile<'_> {
         OpenOptions::new().write(true).create(true).truncate(false).mode(self.mode).open(self.temporary)
     }
 
-    fn fill(&self, mut file: File, content: &[u8]) -> io::Result<()> {
+    fn write_content(&self, mut file: File, content: &[u8]) -> io::Result<()> {
         file.write_all(content)?;
         if file.metadata()?.len() != content.len() as u64 {
             file.set_len(content.len() as u64)?;
@@ -113,10 +113,10 @@ impl AtomicFile<'_> {
 
     fn rename(&self) -> io::Result<()> {
         fs::rename(self.temporary, self.path)?;
-        self.sync_name()
+        self.sync_directory()
     }
 
-    fn sync_name(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         if self.synced == Durability::ContentAndName { File::open(folder_of(self.path))?.sync_all() } else { Ok(()) }
     }
 }
@@ -128,7 +128,7 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Returns the directory that contains `path`, or `.` if `path` is a bare file name.
 pub fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
@@ -138,9 +138,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_and_nothing_is_left_beside_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, temporary) = (folder.path().join("record"), folder.path().join("record.new"));
+    fn write_replaces_file_and_removes_temporary() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, temporary) = (directory.path().join("record"), directory.path().join("record.new"));
         for synced in [Durability::Nothing, Durability::Content, Durability::ContentAndName] {
             let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o600, synced };
             // Simulate a longer temporary file that a crash left behind.
@@ -149,7 +149,7 @@ mod tests {
                 file.write(content.as_bytes()).unwrap();
                 assert_eq!(fs::read_to_string(&path).unwrap(), content);
             }
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         }
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
@@ -158,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_keeps_the_old_file_for_the_next_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, temporary) = (folder.path().join("record"), folder.path().join("record.new"));
+    fn exchange_keeps_old_file_for_reuse() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, temporary) = (directory.path().join("record"), directory.path().join("record.new"));
         let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o640, synced: Durability::ContentAndName };
         for content in ["first", "2nd", "the third"] {
             file.exchange(content.as_bytes()).unwrap();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_folder_in_its_name_is_in_the_working_folder() {
+    fn bare_file_name_is_in_current_directory() {
         assert_eq!(folder_of(Path::new("lease.json")), Path::new("."));
         assert_eq!(folder_of(Path::new("/a/b")), Path::new("/a"));
     }

@@ -17,12 +17,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 thread_local! {
-    static CATCHES: Cell<bool> = const { Cell::new(false) };
+    static CATCHING_PANICS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Returns `true` if a panic on the current thread would be caught by [`catch_panic`].
 pub fn is_caught() -> bool {
-    CATCHES.get()
+    CATCHING_PANICS.get()
 }
 
 /// The error returned when a request handler panics. The panic hook has already logged the details.
@@ -35,10 +35,10 @@ pub struct CallPanic;
 /// # Errors
 /// Returns [`CallPanic`] if `work` panics.
 pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, CallPanic> {
-    let before = CATCHES.replace(true);
-    let done = catch_unwind(AssertUnwindSafe(work));
-    CATCHES.set(before);
-    done.map_err(|_| CallPanic)
+    let was_catching = CATCHING_PANICS.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    CATCHING_PANICS.set(was_catching);
+    result.map_err(|_| CallPanic)
 }
 
 /// A future that converts panics of the inner future into errors. It must not be polled again after a panic.
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_caught_only_within_the_work() {
+    fn panics_are_caught_only_inside_catch_panic() {
         assert!(!is_caught());
         assert_eq!(catch_panic(is_caught), Ok(true));
         assert_eq!(catch_panic(|| panic!("a bug in one call")), Err::<(), _>(CallPanic));

@@ -15,15 +15,15 @@ use crate::atomic_file::folder_of;
 
 /// The size limit for an input file. Settings, pools and leases are written by hand, so a larger file must be the wrong
 /// one.
-const BYTES_MAX: u64 = 16 << 20;
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The maximum number of symbolic links to follow in a row. The kernel has the same limit.
-const LINKS: usize = 40;
+const MAX_SYMLINK_DEPTH: usize = 40;
 /// The mode bits of a sticky, world-writable directory such as `/tmp`.
-const SHARED: u32 = 0o1002;
+const STICKY_WORLD_WRITABLE: u32 = 0o1002;
 
 /// Whether standard input has already been read. It can be read only once.
-static IS_READ: AtomicBool = AtomicBool::new(false);
+static STDIN_CONSUMED: AtomicBool = AtomicBool::new(false);
 
 /// Expands a leading `~` in `path` to the home directory.
 ///
@@ -58,20 +58,20 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
 /// The kernel refuses to follow such links too.
 pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
-    for _ in 0..LINKS {
+    for _ in 0..MAX_SYMLINK_DEPTH {
         let Some(link) = fs::symlink_metadata(&path).ok().filter(fs::Metadata::is_symlink) else {
             return Ok(Some(path));
         };
-        let folder = fs::canonicalize(folder_of(&path))?;
-        if folder.starts_with("/proc") {
+        let directory = fs::canonicalize(folder_of(&path))?;
+        if directory.starts_with("/proc") {
             return Ok(None);
         }
-        let above = fs::metadata(&folder)?;
-        if above.mode() & SHARED == SHARED && ![rustix::process::geteuid().as_raw(), above.uid()].contains(&link.uid())
+        let directory_metadata = fs::metadata(&directory)?;
+        if directory_metadata.mode() & STICKY_WORLD_WRITABLE == STICKY_WORLD_WRITABLE && ![rustix::process::geteuid().as_raw(), directory_metadata.uid()].contains(&link.uid())
         {
             return Err(io::Error::other("is another user's link in a world-writable directory, so it is not followed"));
         }
-        path = folder.join(fs::read_link(&path)?);
+        path = directory.join(fs::read_link(&path)?);
     }
     Err(io::Error::other("too many levels of symbolic links"))
 }
@@ -95,7 +95,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     if !is_stream(path) {
         return read_all(std::fs::File::open(path)?);
     }
-    if IS_READ.swap(true, Ordering::Relaxed) {
+    if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
         return Err(io::Error::other("only one of the files can be `-`"));
     }
     read_all(io::stdin().lock())
@@ -103,8 +103,8 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 fn read_all(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if from.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("is longer than {} MiB", BYTES_MAX >> 20)));
+    if from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("is longer than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     // PowerShell writes UTF-16.
     let text = match bytes.strip_prefix(b"\xff\xfe").map(<[u8]>::as_chunks) {
@@ -124,17 +124,17 @@ fn read_all(from: impl Read) -> io::Result<String> {
 ///
 /// # Errors
 /// Fails if a directory cannot be created, or if something other than a directory exists at its path.
-pub fn make_private_folder(folder: &Path) -> io::Result<()> {
-    let mut missing: Vec<&Path> = folder.ancestors().take_while(|part| !part.as_os_str().is_empty()).collect();
+pub fn make_private_folder(directory: &Path) -> io::Result<()> {
+    let mut missing: Vec<&Path> = directory.ancestors().take_while(|part| !part.as_os_str().is_empty()).collect();
     missing.reverse();
     for part in missing.into_iter().filter(|part| !part.is_dir()) {
-        let mode = if part == folder { 0o700 } else { 0o755 };
+        let mode = if part == directory { 0o700 } else { 0o755 };
         match DirBuilder::new().mode(mode).create(part) {
             // Another process created the directory first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && part.is_dir() => continue,
-            made => made?,
+            result => result?,
         }
-        if part != folder {
+        if part != directory {
             fs::set_permissions(part, Permissions::from_mode(mode))?;
         }
         File::open(folder_of(part))?.sync_all()?;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tilde_is_the_home_folder() {
+    fn tilde_expands_to_home_directory() {
         let home = std::env::home_dir().expect("the test user has a home directory");
         let located = |path: &str| locate(Path::new(path));
         assert_eq!(located("~").as_ref(), Ok(&home));
@@ -159,9 +159,9 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_but_not_those_of_others_in_a_shared_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| fs::canonicalize(folder.path()).unwrap().join(name);
+    fn follows_symlinks_except_foreign_ones_in_shared_directories() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| fs::canonicalize(directory.path()).unwrap().join(name);
         for (link, to) in [("first", "second"), ("second", "none"), ("circle", "circle"), ("out", "/proc/self/fd/1")] {
             std::os::unix::fs::symlink(to, at(link)).unwrap();
         }
@@ -171,26 +171,26 @@ mod tests {
         // Only root can change the owner of a link.
         if std::os::unix::fs::lchown(at("second"), Some(65_534), None).is_ok() && rustix::process::geteuid().is_root() {
             assert!(behind_links(&at("first")).is_ok());
-            fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();
+            fs::set_permissions(directory.path(), Permissions::from_mode(0o1777)).unwrap();
             assert!(behind_links(&at("first")).is_err_and(|error| error.to_string().contains("another user's")));
         }
     }
 
     #[test]
-    fn a_file_without_end_is_not_read_for_ever() {
+    fn rejects_endless_input() {
         assert!(read_all(io::repeat(b'a')).is_err_and(|error| error.to_string().contains("16 MiB")));
         assert_eq!(read_all(&b"a = 1"[..]).expect("text"), "a = 1");
     }
 
     #[test]
-    fn only_the_folder_itself_is_private() {
-        let place = tempfile::tempdir().unwrap();
-        let own = place.path().join("lib/remuda/replica");
-        make_private_folder(&own).unwrap();
-        make_private_folder(&own).unwrap();
-        let mode = |folder: &Path| fs::metadata(folder).unwrap().permissions().mode() & 0o777;
-        assert_eq!([&own, own.parent().unwrap(), &place.path().join("lib")].map(mode), [0o700, 0o755, 0o755]);
-        fs::write(own.join("file"), "").unwrap();
-        assert!(make_private_folder(&own.join("file")).is_err());
+    fn private_directory_has_public_parents() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let private_dir = temp_dir.path().join("lib/remuda/replica");
+        make_private_folder(&private_dir).unwrap();
+        make_private_folder(&private_dir).unwrap();
+        let mode = |directory: &Path| fs::metadata(directory).unwrap().permissions().mode() & 0o777;
+        assert_eq!([&private_dir, private_dir.parent().unwrap(), &temp_dir.path().join("lib")].map(mode), [0o700, 0o755, 0o755]);
+        fs::write(private_dir.join("file"), "").unwrap();
+        assert!(make_private_folder(&private_dir.join("file")).is_err());
     }
 }

@@ -13,27 +13,27 @@ pub fn explain(path: &Path, error: &io::Error) -> io::Error {
     // A path in the settings may be relative to the working directory.
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let why = reason(&mounts, path, error.kind()).map(|why| format!(". {why}")).unwrap_or_default();
-    io::Error::new(error.kind(), format!("{}: {error}{why}", path.display()))
+    let hint = sandbox_hint(&mounts, path, error.kind()).map(|hint| format!(". {hint}")).unwrap_or_default();
+    io::Error::new(error.kind(), format!("{}: {error}{hint}", path.display()))
 }
 
-fn reason(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
-    let places = mounts.lines().filter_map(Mount::read).filter(|mount| path.starts_with(mount.place));
+fn sandbox_hint(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
+    let candidates = mounts.lines().filter_map(Mount::parse).filter(|mount| path.starts_with(mount.mount_point));
     // If several mounts share a mount point, the last one hides the others.
-    let mount = places.max_by_key(|mount| mount.place.len())?;
-    let place = mount.place;
+    let mount = candidates.max_by_key(|mount| mount.mount_point.len())?;
+    let mount_point = mount.mount_point;
     if mount.root.contains("/systemd-private-") {
         return Some(format!(
-            "This service has a private {place} that is deleted when it stops, and cannot see the host's directory \
+            "This service has a private {mount_point} that is deleted when it stops, and cannot see the host's directory \
              (PrivateTmp=yes in its unit): choose another directory"
         ));
     }
     if mount.root.contains("/systemd/inaccessible/") {
-        return Some(format!("This service is not allowed to access {place} (ProtectHome=yes in its unit): choose another directory"));
+        return Some(format!("This service is not allowed to access {mount_point} (ProtectHome=yes in its unit): choose another directory"));
     }
-    let read_only = kind == io::ErrorKind::ReadOnlyFilesystem && mount.only_here;
+    let read_only = kind == io::ErrorKind::ReadOnlyFilesystem && mount.is_read_only_bind;
     read_only
-        .then(|| format!("{place} is read-only for this service (ProtectSystem= in its unit): choose another directory"))
+        .then(|| format!("{mount_point} is read-only for this service (ProtectSystem= in its unit): choose another directory"))
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
@@ -41,17 +41,17 @@ struct Mount<'a> {
     /// The directory within the source file system that forms the root of this mount.
     root: &'a str,
     /// The path at which the file system is mounted.
-    place: &'a str,
+    mount_point: &'a str,
     /// Whether the mount is read-only even though the underlying file system is writable.
-    only_here: bool,
+    is_read_only_bind: bool,
 }
 
 impl Mount<'_> {
-    fn read(line: &str) -> Option<Mount<'_>> {
-        let words: Vec<&str> = line.split(' ').collect();
-        let (root, place, options, of_all) = (words.get(3)?, words.get(4)?, words.get(5)?, words.last()?);
+    fn parse(line: &str) -> Option<Mount<'_>> {
+        let fields: Vec<&str> = line.split(' ').collect();
+        let (root, mount_point, options, superblock_options) = (fields.get(3)?, fields.get(4)?, fields.get(5)?, fields.last()?);
         let has = |options: &str, wanted| options.split(',').any(|option| option == wanted);
-        Some(Mount { root, place, only_here: has(options, "ro") && has(of_all, "rw") })
+        Some(Mount { root, mount_point, is_read_only_bind: has(options, "ro") && has(superblock_options, "rw") })
     }
 }
 
@@ -68,14 +68,14 @@ mod tests {
 ";
 
     #[test]
-    fn the_unit_is_named_only_where_it_is_the_cause() {
-        let reason = |path: &str, kind| reason(MOUNTS, Path::new(path), kind).unwrap_or_default();
-        assert!(reason("/tmp/backups", io::ErrorKind::NotFound).contains("PrivateTmp"));
-        assert!(reason("/home/ops/backups", io::ErrorKind::PermissionDenied).contains("ProtectHome"));
-        assert!(reason("/usr/backups", io::ErrorKind::ReadOnlyFilesystem).contains("ProtectSystem"));
-        assert_eq!(reason("/usr/backups", io::ErrorKind::NotFound), "");
-        assert_eq!(reason("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem), "", "the file system is read-only for everyone");
-        assert_eq!(reason("/tmpfiles", io::ErrorKind::NotFound), "");
+    fn mentions_systemd_only_if_it_caused_the_error() {
+        let sandbox_hint = |path: &str, kind| sandbox_hint(MOUNTS, Path::new(path), kind).unwrap_or_default();
+        assert!(sandbox_hint("/tmp/backups", io::ErrorKind::NotFound).contains("PrivateTmp"));
+        assert!(sandbox_hint("/home/ops/backups", io::ErrorKind::PermissionDenied).contains("ProtectHome"));
+        assert!(sandbox_hint("/usr/backups", io::ErrorKind::ReadOnlyFilesystem).contains("ProtectSystem"));
+        assert_eq!(sandbox_hint("/usr/backups", io::ErrorKind::NotFound), "");
+        assert_eq!(sandbox_hint("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem), "", "the file system is read-only for everyone");
+        assert_eq!(sandbox_hint("/tmpfiles", io::ErrorKind::NotFound), "");
         let error = explain(Path::new("/none/x"), &io::ErrorKind::NotFound.into()).to_string();
         assert!(error.starts_with("/none/x: "), "{error}");
     }

@@ -16,7 +16,7 @@ use std::path::Path;
 use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 
 /// The magic number that `statfs` reports for btrfs.
-const BTRFS: FsWord = 0x9123_683E;
+const BTRFS_SUPER_MAGIC: FsWord = 0x9123_683E;
 
 /// Disables copy-on-write for `file`. If it was enabled, the file is truncated, because the attribute can only be set
 /// on an empty file.
@@ -28,16 +28,16 @@ pub fn write_in_place(file: &File) -> io::Result<()> {
         return Ok(());
     }
     file.set_len(0)?;
-    set(file)
+    set_nocow(file)
 }
 
 /// Disables copy-on-write for all files that are later created in the given directory.
 ///
 /// # Errors
 /// See [`write_in_place`].
-pub fn write_new_files_in_place(folder: &Path) -> io::Result<()> {
-    let folder = File::open(folder)?;
-    if copies_on_write(&folder)? { set(&folder) } else { Ok(()) }
+pub fn write_new_files_in_place(directory: &Path) -> io::Result<()> {
+    let directory = File::open(directory)?;
+    if copies_on_write(&directory)? { set_nocow(&directory) } else { Ok(()) }
 }
 
 /// Returns `true` if the file or directory is on btrfs.
@@ -45,7 +45,7 @@ pub fn write_new_files_in_place(folder: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the file system type cannot be queried.
 pub fn is_on_btrfs(file: impl AsFd) -> io::Result<bool> {
-    Ok(fstatfs(file)?.f_type == BTRFS)
+    Ok(fstatfs(file)?.f_type == BTRFS_SUPER_MAGIC)
 }
 
 /// Returns `true` if `file` is on btrfs and has copy-on-write enabled.
@@ -56,7 +56,7 @@ pub fn copies_on_write(file: &File) -> io::Result<bool> {
     Ok(is_on_btrfs(file)? && !ioctl_getflags(file)?.contains(IFlags::NOCOW))
 }
 
-fn set(file: impl AsFd) -> io::Result<()> {
+fn set_nocow(file: impl AsFd) -> io::Result<()> {
     // Disable compression too, because compressed blocks cannot be overwritten in place.
     let flags = (ioctl_getflags(&file)? - IFlags::COMPRESSED) | IFlags::NOCOW;
     Ok(ioctl_setflags(file, flags)?)

@@ -28,15 +28,15 @@ use writer::Writer;
 
 /// The capacity of the log queue in bytes. This holds about a third of a second of a busy leader's most verbose output,
 /// or hours of output at level `info`.
-const BYTES: usize = 1 << 20;
+const QUEUE_CAPACITY_BYTES: usize = 1 << 20;
 /// How long an exiting process waits for its last log lines to be written.
-const PATIENCE: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static LOG: Queue = Queue::new(BYTES);
+static LOG: Queue = Queue::new(QUEUE_CAPACITY_BYTES);
 /// Whether the writer thread has been started.
 static STARTED: AtomicBool = AtomicBool::new(false);
 /// Whether this process is a long-running service, in which case user messages also go through the queue.
-static SERVES: AtomicBool = AtomicBool::new(false);
+static IS_SERVICE: AtomicBool = AtomicBool::new(false);
 
 /// Starts the thread that writes [`Lines`] to standard error. Until then, lines are only queued.
 ///
@@ -45,15 +45,15 @@ static SERVES: AtomicBool = AtomicBool::new(false);
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned or standard error cannot be duplicated.
-pub fn start(serves: bool) -> io::Result<()> {
-    let mut writer = Writer::new(&LOG, Stderr::open(serves)?);
-    let tell = |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
+pub fn start(is_service: bool) -> io::Result<()> {
+    let mut writer = Writer::new(&LOG, Stderr::open(is_service)?);
+    let report_lost = |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
     thread::Builder::new().name("log".to_owned()).spawn(move || {
         loop {
-            writer.write(tell);
+            writer.write(report_lost);
         }
     })?;
-    SERVES.store(serves, Ordering::Release);
+    IS_SERVICE.store(is_service, Ordering::Release);
     STARTED.store(true, Ordering::Release);
     Ok(())
 }
@@ -75,7 +75,7 @@ impl Write for Lines {
 
 /// Writes a message for the user who started this process.
 pub fn say(message: &str) {
-    if SERVES.load(Ordering::Acquire) {
+    if IS_SERVICE.load(Ordering::Acquire) {
         message.lines().for_each(|line| LOG.push(line.as_bytes()));
     } else {
         // Use a single write, because other processes may share standard error. Nothing can be done if the reader is
@@ -92,7 +92,7 @@ pub fn lines_lost() -> u64 {
 /// Waits briefly for all queued lines to be written. Call this before the process exits.
 pub fn flush() {
     if STARTED.load(Ordering::Acquire) {
-        LOG.wait(PATIENCE);
+        LOG.wait(FLUSH_TIMEOUT);
     }
 }
 

@@ -4,11 +4,11 @@ use std::io;
 
 /// Calls `on_exit` when standard input reaches end of file. Standard input must be a pipe that only the parent process
 /// holds open.
-pub fn at_end(then: impl FnOnce() + Send + 'static) {
+pub fn at_end(on_exit: impl FnOnce() + Send + 'static) {
     // Use a thread because a read from standard input cannot be cancelled. The thread ends with the process.
     std::thread::spawn(move || {
         // A read error counts as end of file.
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        then();
+        on_exit();
     });
 }

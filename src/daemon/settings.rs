@@ -147,9 +147,9 @@ impl Schema {
         if let Some(path) = &sources.file {
             let unreadable = |source| ConfigError::Unreadable { path: files::name(path).to_path_buf(), source };
             let text = files::read(path).map_err(unreadable)?;
-            let named = files::name(path);
-            settings.file = Some(named.to_path_buf());
-            self.read_file(&named, &text, &mut settings, &mut problems);
+            let display_name = files::name(path);
+            settings.file = Some(display_name.to_path_buf());
+            self.read_file(&display_name, &text, &mut settings, &mut problems);
         }
         // Treat empty variables as unset, because scripts, CI systems and unit files set unknown values to the empty
         // string.
@@ -162,11 +162,11 @@ impl Schema {
             if value == Ok("") {
                 continue;
             }
-            settings.lay(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
+            settings.overlay(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
         }
         for (key, value) in &sources.flags {
             let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
-            settings.lay(key, value, Origin::Flag, &mut problems);
+            settings.overlay(key, value, Origin::Flag, &mut problems);
         }
         for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
             // A key with an invalid value has already been reported, so do not also report it as missing.
@@ -182,7 +182,7 @@ impl Schema {
         let mut settings = Settings { values: Table::new(), origins: BTreeMap::new(), file: None };
         for key in self.keys {
             if let Unset::Default(text) = key.unset {
-                put(&mut settings.values, key.path, key.form.parse(text).expect("the schema's default values are valid"));
+                insert_at_path(&mut settings.values, key.path, key.form.parse(text).expect("the schema's default values are valid"));
             }
         }
         settings
@@ -212,7 +212,7 @@ impl Schema {
 
     /// Parses the value of a variable or flag for the key `path`.
     fn parse(&self, path: &str, text: &str) -> Result<Value, String> {
-        let key = self.find(path).ok_or_else(|| self.unknown(path))?;
+        let key = self.find(path).ok_or_else(|| self.unknown_key_message(path))?;
         if self.is_nested(path) {
             return Err("can only be given in the file".to_owned());
         }
@@ -230,12 +230,12 @@ impl Schema {
     }
 
     /// Returns the error message for an unknown key, suggesting a similar key if there is one.
-    fn unknown(&self, path: &str) -> String {
+    fn unknown_key_message(&self, path: &str) -> String {
         let last = |path: &str| path.rsplit('.').next().unwrap_or_default().to_owned();
         let word = last(path);
-        let near = |key: &&Key| last(key.path).starts_with(&word) || word.starts_with(&last(key.path));
-        let near = self.keys.iter().find(|key| word.len() > 2 && near(key));
-        near.map_or_else(
+        let similar = |key: &&Key| last(key.path).starts_with(&word) || word.starts_with(&last(key.path));
+        let similar = self.keys.iter().find(|key| word.len() > 2 && similar(key));
+        similar.map_or_else(
             || "is not a setting".to_owned(),
             |key| format!("is not a setting; did you mean `{}`?", key.path),
         )
@@ -262,9 +262,9 @@ impl Settings {
     }
 
     /// Overrides the setting `key` with `value`, or records a problem if the value is invalid.
-    fn lay(&mut self, key: &str, value: Result<Value, String>, origin: Origin, problems: &mut Vec<Problem>) {
+    fn overlay(&mut self, key: &str, value: Result<Value, String>, origin: Origin, problems: &mut Vec<Problem>) {
         match value {
-            Ok(value) => put(&mut self.values, key, value),
+            Ok(value) => insert_at_path(&mut self.values, key, value),
             Err(problem) => problems.push(Problem { origin: origin.clone(), key: key.to_owned(), problem }),
         }
         self.origins.insert(key.to_owned(), origin);
@@ -273,11 +273,11 @@ impl Settings {
     /// Creates a problem for `key`, located where the key was set or else where its closest enclosing table or list
     /// was.
     fn problem(&self, key: &str, problem: String) -> Problem {
-        let mut around = key;
+        let mut enclosing = key;
         let origin = loop {
-            match (self.origins.get(around), around.rfind(['.', '['])) {
+            match (self.origins.get(enclosing), enclosing.rfind(['.', '['])) {
                 (Some(origin), _) => break origin.clone(),
-                (None, Some(end)) => around = &around[..end],
+                (None, Some(end)) => enclosing = &enclosing[..end],
                 (None, None) => break self.file.clone().map_or(Origin::Nowhere, Origin::Whole),
             }
         };
@@ -286,14 +286,14 @@ impl Settings {
 }
 
 /// Sets the value at the dotted `path`, creating intermediate tables as needed.
-fn put(table: &mut Table, path: &str, value: Value) {
+fn insert_at_path(table: &mut Table, path: &str, value: Value) {
     match path.split_once('.') {
         None => {
             table.insert(path.to_owned(), value);
         }
         Some((section, rest)) => {
             let section = table.entry(section).or_insert_with(|| Value::Table(Table::new()));
-            put(section.as_table_mut().expect("a section of the schema is always a table"), rest, value);
+            insert_at_path(section.as_table_mut().expect("a section of the schema is always a table"), rest, value);
         }
     }
 }

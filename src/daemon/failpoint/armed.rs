@@ -40,7 +40,7 @@ pub(super) struct Failpoint {
 
 /// Performs the action configured for the failpoint `name`, if any. The `error` action is ignored.
 pub fn hit(name: &'static str) {
-    if let Some(action) = due(name)
+    if let Some(action) = triggered_action(name)
         && action != Action::Error
     {
         perform(name, action);
@@ -49,12 +49,12 @@ pub fn hit(name: &'static str) {
 
 /// Performs the action configured for the failpoint `name`, and returns `true` if the caller should simulate a failure.
 pub fn fails(name: &'static str) -> bool {
-    let Some(action) = due(name) else { return false };
+    let Some(action) = triggered_action(name) else { return false };
     perform(name, action);
     action == Action::Error
 }
 
-fn due(name: &'static str) -> Option<Action> {
+fn triggered_action(name: &'static str) -> Option<Action> {
     static ARMED: OnceLock<HashMap<String, Failpoint>> = OnceLock::new();
     let armed = ARMED.get_or_init(|| {
         let text = std::env::var("REMUDA_FAILPOINTS").unwrap_or_default();
@@ -62,7 +62,7 @@ fn due(name: &'static str) -> Option<Action> {
     });
     let failpoint = armed.get(name)?;
     // Hits do not count until the gate file exists.
-    if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_open(Path::new(&gate), name)) {
+    if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_gate_open(Path::new(&gate), name)) {
         return None;
     }
     let hits = failpoint.hits.fetch_add(1, Ordering::Relaxed) + 1;
@@ -71,12 +71,12 @@ fn due(name: &'static str) -> Option<Action> {
 
 /// Returns `true` if the gate is open for the failpoint `name`. A gate file opens all failpoints, while a gate
 /// directory needs one file per failpoint.
-pub(super) fn is_open(gate: &Path, name: &str) -> bool {
+pub(super) fn is_gate_open(gate: &Path, name: &str) -> bool {
     if gate.is_dir() { gate.join(name).exists() } else { gate.exists() }
 }
 
 fn perform(name: &'static str, action: Action) {
-    mark(name, action);
+    record_hit(name, action);
     match action {
         Action::Error => {}
         Action::Abort => std::process::abort(),
@@ -87,7 +87,7 @@ fn perform(name: &'static str, action: Action) {
     }
 }
 
-fn mark(name: &str, action: Action) {
+fn record_hit(name: &str, action: Action) {
     let Some(path) = std::env::var_os("REMUDA_FAILPOINT_MARKS") else { return };
     let line = format!("{name} {} {}\n", action.word(), std::process::id());
     let file = std::fs::OpenOptions::new().create(true).append(true).open(&path);

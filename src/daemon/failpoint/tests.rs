@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::armed::{Action, is_open, parse};
+use super::armed::{Action, is_gate_open, parse};
 use super::places::{AGENT, SERVER};
 
 /// The names in all calls of `hit` and `fails` below `folder`.
@@ -51,9 +51,9 @@ fn the_variable_is_read_as_documented() {
 fn a_gate_is_one_for_all_places_or_one_for_each() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().join("gates");
-    assert!(!is_open(&folder, "log.sync"));
+    assert!(!is_gate_open(&folder, "log.sync"));
     std::fs::create_dir(&folder).unwrap();
     std::fs::write(folder.join("log.sync"), "").unwrap();
-    assert!(is_open(&folder, "log.sync") && !is_open(&folder, "log.write"));
-    assert!(is_open(&folder.join("log.sync"), "log.write"), "a file");
+    assert!(is_gate_open(&folder, "log.sync") && !is_gate_open(&folder, "log.write"));
+    assert!(is_gate_open(&folder.join("log.sync"), "log.write"), "a file");
 }

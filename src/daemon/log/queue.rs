@@ -13,13 +13,13 @@ use crate::escape;
 thread_local! {
     /// Whether this thread is reporting lost lines. The report may exceed the queue's capacity, because there is only
     /// one at a time.
-    static REPORTS: Cell<bool> = const { Cell::new(false) };
+    static IS_REPORTING_LOSS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A queue of log lines with a capacity in bytes.
 #[derive(Debug)]
 pub(super) struct Queue {
-    bytes: usize,
+    capacity_bytes: usize,
     state: Mutex<State>,
     /// Notified when lines are added to the queue.
     filled: Condvar,
@@ -32,7 +32,7 @@ struct State {
     text: Vec<u8>,
     counts: Counts,
     /// The number of lines dropped because the queue was full, since the writer last took a batch.
-    refused: u64,
+    dropped: u64,
     /// Whether the writer is waiting on `filled`.
     idle: bool,
 }
@@ -54,23 +54,23 @@ pub(super) struct LineBatch {
     /// The total number of lines accepted up to the end of this batch.
     up_to: u64,
     /// The number of lines dropped since the previous batch because the queue was full.
-    pub(super) refused: u64,
+    pub(super) dropped: u64,
 }
 
 impl Queue {
     /// Creates an empty queue with the given capacity.
-    pub(super) const fn new(bytes: usize) -> Self {
+    pub(super) const fn new(capacity_bytes: usize) -> Self {
         let counts = Counts { taken: 0, settled: 0, lost: 0 };
-        let state = State { text: Vec::new(), counts, refused: 0, idle: false };
-        Self { bytes, state: Mutex::new(state), filled: Condvar::new(), settled: Condvar::new() }
+        let state = State { text: Vec::new(), counts, dropped: 0, idle: false };
+        Self { capacity_bytes, state: Mutex::new(state), filled: Condvar::new(), settled: Condvar::new() }
     }
 
     /// Queues `event` as a single line, or drops and counts it if the queue is full.
     pub(super) fn push(&self, event: &[u8]) {
         let line = one_line(event);
         let mut state = self.lock();
-        if state.text.len() + line.len() >= self.bytes && !REPORTS.get() {
-            state.refused += 1;
+        if state.text.len() + line.len() >= self.capacity_bytes && !IS_REPORTING_LOSS.get() {
+            state.dropped += 1;
             state.counts.lost += 1;
             return;
         }
@@ -94,7 +94,7 @@ impl Queue {
             state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         std::mem::swap(&mut state.text, batch);
-        LineBatch { up_to: state.counts.taken, refused: std::mem::take(&mut state.refused) }
+        LineBatch { up_to: state.counts.taken, dropped: std::mem::take(&mut state.dropped) }
     }
 
     /// Records that a batch has been written, except for `lost` lines.
@@ -107,10 +107,10 @@ impl Queue {
     }
 
     /// Runs `report`, allowing it to log even if the queue is full.
-    pub(super) fn with_room(report: impl FnOnce()) {
-        REPORTS.set(true);
+    pub(super) fn ignoring_capacity(report: impl FnOnce()) {
+        IS_REPORTING_LOSS.set(true);
         report();
-        REPORTS.set(false);
+        IS_REPORTING_LOSS.set(false);
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -118,15 +118,15 @@ impl Queue {
     }
 
     /// Waits until every queued line has been written or lost. Returns `false` if `timeout` elapses first.
-    pub(super) fn wait(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let mut state = self.lock();
         while state.counts.settled < state.counts.taken {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return false;
             }
-            state = self.settled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.settled.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
         true
     }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_one_line_whatever_it_carries() {
+    fn escapes_each_event_to_one_line() {
         let line = |event: &str| String::from_utf8(one_line(event.as_bytes()).into_owned()).unwrap();
         assert_eq!(line("plain \t ümlaut\n"), "plain \t ümlaut");
         assert_eq!(line("a\r\n2026 ERROR forged\x1b[2J\n"), r"a\r\n2026 ERROR forged\u001b[2J");
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_room_is_counted_and_what_has_is_kept_in_order() {
+    fn counts_dropped_lines_and_keeps_the_rest_in_order() {
         let queue = Queue::new(10);
         for line in ["one\n", "two\n", "three\n", "x\n"] {
             queue.push(line.as_bytes());
@@ -170,7 +170,7 @@ mod tests {
         assert!(!queue.wait(Duration::from_millis(1)), "they are not written yet");
         let mut batch = b"old".to_vec();
         let taken = queue.take(&mut batch);
-        assert_eq!((batch.as_slice(), taken.refused), (&b"one\ntwo\nx\n"[..], 1));
+        assert_eq!((batch.as_slice(), taken.dropped), (&b"one\ntwo\nx\n"[..], 1));
         queue.settle(taken, 0);
         assert!(queue.wait(Duration::ZERO));
     }

@@ -15,12 +15,12 @@ pub(super) struct Stderr(File);
 impl Stderr {
     /// Duplicates standard error. Set `is_service` for a long-running process that does not share the file with other
     /// programs.
-    pub(super) fn open(serves: bool) -> io::Result<Self> {
+    pub(super) fn open(is_service: bool) -> io::Result<Self> {
         let file = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         // If the file is truncated while it is open, as by logrotate's `copytruncate`, the next line must go to the new
         // end instead of leaving a hole. The append flag affects everyone who shares the descriptor, so short-lived
         // commands leave it alone: the next program in a script may be unable to copy into a file that has it.
-        if serves
+        if is_service
             && file.metadata().is_ok_and(|meta| meta.is_file())
             && let Ok(flags) = fcntl_getfl(&file)
         {
@@ -38,7 +38,7 @@ impl Write for Stderr {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     poll(&mut [PollFd::new(&self.0, PollFlags::OUT)], None)?;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use super::queue::Queue;
 
 /// The largest batch buffer, in bytes, that is kept for reuse. A larger buffer is freed.
-const KEPT: usize = 256 << 10;
+const MAX_RETAINED_BUFFER_BYTES: usize = 256 << 10;
 
 /// Drains the log queue into an output.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(super) struct Writer<'q, W> {
     out: W,
     batch: Vec<u8>,
     /// Whether the last line was only partially written and lacks its newline.
-    cut: bool,
+    has_partial_line: bool,
     /// The number of lost lines that have not been reported in the log yet.
     unreported: u64,
     /// The number of unreported lines covered by a report that is queued but not yet written.
@@ -26,39 +26,39 @@ pub(super) struct Writer<'q, W> {
 
 impl<'q, W: Write> Writer<'q, W> {
     pub(super) fn new(queue: &'q Queue, out: W) -> Self {
-        Self { queue, out, batch: Vec::new(), cut: false, unreported: 0, reporting: 0 }
+        Self { queue, out, batch: Vec::new(), has_partial_line: false, unreported: 0, reporting: 0 }
     }
 
     /// Waits for a batch of lines and writes it. Calls `report` to log the number of lost lines, if there are any.
     pub(super) fn write(&mut self, report: impl FnOnce(u64)) {
         let taken = self.queue.take(&mut self.batch);
         let (written, done) = self.write_batch();
-        let lost = lines(&self.batch[written..]);
-        self.unreported += taken.refused + lost;
+        let lost = count_lines(&self.batch[written..]);
+        self.unreported += taken.dropped + lost;
         let reported = std::mem::take(&mut self.reporting);
         if done {
             self.unreported -= reported;
             if self.unreported > 0 {
                 self.reporting = self.unreported;
-                Queue::with_room(|| report(self.reporting));
+                Queue::ignoring_capacity(|| report(self.reporting));
             }
         }
         self.queue.settle(taken, lost);
-        if self.batch.capacity() > KEPT {
+        if self.batch.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.batch = Vec::new();
         }
     }
 
     /// Writes the current batch. Returns the number of bytes written and whether that was the whole batch.
     fn write_batch(&mut self) -> (usize, bool) {
-        if self.cut && put(&mut self.out, b"\n").is_none() {
+        if self.has_partial_line && write_some(&mut self.out, b"\n").is_none() {
             return (0, false);
         }
-        self.cut = false;
+        self.has_partial_line = false;
         let mut written = 0;
         while written < self.batch.len() {
-            let Some(more) = put(&mut self.out, &self.batch[written..]) else {
-                self.cut = written > 0 && self.batch[written - 1] != b'\n';
+            let Some(more) = write_some(&mut self.out, &self.batch[written..]) else {
+                self.has_partial_line = written > 0 && self.batch[written - 1] != b'\n';
                 return (written, false);
             };
             written += more;
@@ -68,7 +68,7 @@ impl<'q, W: Write> Writer<'q, W> {
 }
 
 /// Writes a prefix of `text` and returns its length, or `None` if the write fails.
-fn put(out: &mut impl Write, text: &[u8]) -> Option<usize> {
+fn write_some(out: &mut impl Write, text: &[u8]) -> Option<usize> {
     loop {
         match out.write(text) {
             Ok(0) => return None,
@@ -79,7 +79,7 @@ fn put(out: &mut impl Write, text: &[u8]) -> Option<usize> {
     }
 }
 
-fn lines(text: &[u8]) -> u64 {
+fn count_lines(text: &[u8]) -> u64 {
     text.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
@@ -90,12 +90,12 @@ mod tests {
     /// A fake disk with a limited capacity.
     struct Disk {
         text: Vec<u8>,
-        room: usize,
+        capacity: usize,
     }
 
     impl Write for Disk {
         fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-            let fits = text.len().min(self.room - self.text.len());
+            let fits = text.len().min(self.capacity - self.text.len());
             if fits == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
@@ -109,17 +109,17 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_a_full_disk_refuses_are_counted_and_reported_once_there_is_room() {
+    fn reports_lines_lost_to_a_full_disk_after_recovery() {
         let queue = Queue::new(1000);
         let report = |lost: u64| queue.push(format!("{lost} lost").as_bytes());
-        let mut writer = Writer::new(&queue, Disk { text: Vec::new(), room: 6 });
+        let mut writer = Writer::new(&queue, Disk { text: Vec::new(), capacity: 6 });
         ["one", "two", "three"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
         assert_eq!((queue.counts().lost, queue.counts().settled), (2, 3), "the second was cut off");
         queue.push(b"four");
         writer.write(report);
         assert_eq!((queue.counts().lost, queue.counts().taken), (3, 4), "no report while nothing gets through");
-        writer.out.room = 1000;
+        writer.out.capacity = 1000;
         queue.push(b"five");
         writer.write(report);
         writer.write(report);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn that_lines_had_no_room_is_reported_however_full_the_queue_is() {
+    fn reports_dropped_lines_even_if_the_queue_is_full() {
         let queue = Queue::new(10);
         let mut writer = Writer::new(&queue, Vec::<u8>::new());
         let report = |lost: u64| {

@@ -53,7 +53,7 @@ pub enum Form {
 }
 
 /// A problem with a value in the settings file, and its byte offset.
-pub(super) struct Fault {
+pub(super) struct ValueError {
     pub(super) at: usize,
     pub(super) problem: String,
 }
@@ -63,13 +63,13 @@ impl Form {
     pub(super) fn parse(&self, text: &str) -> Result<Value, String> {
         let checked = |check: &Check| check(text).map(|()| Value::String(text.to_owned()));
         match self {
-            Form::Number { .. } => text.parse().map_or_else(|_| self.refuse(text), |number| self.number(number)),
-            Form::Flag => text.parse().map(Value::Boolean).or_else(|_| self.refuse(text)),
+            Form::Number { .. } => text.parse().map_or_else(|_| self.invalid_value(text), |number| self.number(number)),
+            Form::Flag => text.parse().map(Value::Boolean).or_else(|_| self.invalid_value(text)),
             Form::Path | Form::Address | Form::Word(_) => self.string(text),
             Form::Text(check) => checked(check),
             Form::List { between, check } => {
-                let cut = |c: char| c.is_whitespace() || between.contains(&c);
-                let items = text.split(cut).filter(|text| !text.is_empty());
+                let is_separator = |c: char| c.is_whitespace() || between.contains(&c);
+                let items = text.split(is_separator).filter(|text| !text.is_empty());
                 list(items.map(str::to_owned).collect(), *check)
             }
             Form::Table | Form::Tables => Err("can only be given in the file".to_owned()),
@@ -78,12 +78,12 @@ impl Form {
 
     /// Validates and converts a value from the settings file. Lists of tables are not handled here, because their keys
     /// are defined by the schema.
-    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, Fault> {
+    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
         let at = found.span().start;
         let value = match (self, found.get_ref()) {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
-                u64::from_str_radix(&digits, number.radix()).map_or_else(|_| self.refuse(&digits), |n| self.number(n))
+                u64::from_str_radix(&digits, number.radix()).map_or_else(|_| self.invalid_value(&digits), |n| self.number(n))
             }
             (Form::Flag, DeValue::Boolean(flag)) => Ok(Value::Boolean(*flag)),
             (Form::Path | Form::Address | Form::Word(_), DeValue::String(text)) => self.string(text),
@@ -93,20 +93,20 @@ impl Form {
                 list(texts, *check)
             }
             (Form::Table, DeValue::Table(table)) => return self.table(table),
-            (_, other) => Err(format!("must be {}, not {}", self.wanted(), shown(other))),
+            (_, other) => Err(format!("must be {}, not {}", self.expected_description(), describe_value(other))),
         };
-        value.map_err(|problem| Fault { at, problem })
+        value.map_err(|problem| ValueError { at, problem })
     }
 
     fn number(&self, number: u64) -> Result<Value, String> {
         match (self, i64::try_from(number)) {
             (Form::Number { min, max }, Ok(value)) if (*min..=*max).contains(&number) => Ok(Value::Integer(value)),
-            _ => self.refuse(&number.to_string()),
+            _ => self.invalid_value(&number.to_string()),
         }
     }
 
     fn string(&self, text: &str) -> Result<Value, String> {
-        let fits = match self {
+        let is_valid = match self {
             Form::Path if !text.is_empty() && !text.contains('\0') => return path(text),
             Form::Path => false,
             Form::Address => text.parse::<SocketAddr>().is_ok(),
@@ -114,33 +114,33 @@ impl Form {
             _ => true,
         };
         match self {
-            _ if fits => Ok(Value::String(text.to_owned())),
-            Form::Address => self.refuse(text).map_err(|problem| with_bracket_hint(problem, text)),
-            _ => self.refuse(text),
+            _ if is_valid => Ok(Value::String(text.to_owned())),
+            Form::Address => self.invalid_value(text).map_err(|problem| with_bracket_hint(problem, text)),
+            _ => self.invalid_value(text),
         }
     }
 
-    fn table(&self, table: &DeTable<'_>) -> Result<Value, Fault> {
+    fn table(&self, table: &DeTable<'_>) -> Result<Value, ValueError> {
         let entries = table.iter().map(|(name, value)| Ok((name.get_ref().to_string(), self.text(value)?.into())));
         entries.collect::<Result<Table, _>>().map(Value::Table)
     }
 
     /// Returns an item of a list or table as a string, or fails if it has another type.
-    fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, Fault> {
+    fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, ValueError> {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
-                let problem = format!("must be {}, but holds {}", self.wanted(), shown(other));
-                Err(Fault { at: item.span().start, problem })
+                let problem = format!("must be {}, but holds {}", self.expected_description(), describe_value(other));
+                Err(ValueError { at: item.span().start, problem })
             }
         }
     }
 
-    fn refuse<T>(&self, text: &str) -> Result<T, String> {
-        Err(format!("must be {}, not {text:?}", self.wanted()))
+    fn invalid_value<T>(&self, text: &str) -> Result<T, String> {
+        Err(format!("must be {}, not {text:?}", self.expected_description()))
     }
 
-    fn wanted(&self) -> String {
+    fn expected_description(&self) -> String {
         match self {
             Form::Number { min, max } => format!("a whole number from {min} to {max}"),
             Form::Flag => "true or false".to_owned(),
@@ -167,7 +167,7 @@ fn list(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {
 }
 
 /// Formats a value from the settings file for an error message.
-pub(super) fn shown(value: &DeValue<'_>) -> String {
+pub(super) fn describe_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("{text:?}"),
         DeValue::Integer(number) => number.to_string(),

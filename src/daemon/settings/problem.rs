@@ -72,6 +72,6 @@ impl fmt::Display for Problem {
 }
 
 /// Returns the line number, starting at 1, of the byte at `offset` in `text`.
-pub fn line(text: &str, at: usize) -> usize {
-    text.as_bytes()[..at.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
+pub fn line(text: &str, offset: usize) -> usize {
+    text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }

@@ -8,8 +8,8 @@
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
-use super::form::shown;
-use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, put};
+use super::form::describe_value;
+use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, insert_at_path};
 
 /// A walk through one file.
 pub(super) struct Walk<'a> {
@@ -32,17 +32,17 @@ impl Walk<'_> {
             match (known, value.get_ref()) {
                 (Some(Key { form: Form::Tables, .. }), DeValue::Array(items)) => {
                     let tables = items.iter().enumerate().map(|(i, item)| self.row(&path, i, item)).collect();
-                    put(&mut self.settings.values, &path, Value::Array(tables));
+                    insert_at_path(&mut self.settings.values, &path, Value::Array(tables));
                 }
                 (Some(key), _) => {
                     if let Some(value) = self.value(key, &path, value) {
-                        put(&mut self.settings.values, &path, value);
+                        insert_at_path(&mut self.settings.values, &path, value);
                     }
                 }
                 (None, DeValue::Table(table)) if self.schema.keys.iter().any(|key| key.path.starts_with(&inside)) => {
                     self.section(&inside, table);
                 }
-                (None, _) => self.refuse(&path, name.span().start, self.schema.unknown(&path)),
+                (None, _) => self.refuse(&path, name.span().start, self.schema.unknown_key_message(&path)),
             }
         }
     }
@@ -53,7 +53,7 @@ impl Walk<'_> {
         self.note(&path, at);
         let mut row = Table::new();
         let DeValue::Table(table) = item.get_ref() else {
-            self.refuse(&path, at, format!("must be a table, not {}", shown(item.get_ref())));
+            self.refuse(&path, at, format!("must be a table, not {}", describe_value(item.get_ref())));
             return Value::Table(row);
         };
         for (name, value) in table {
@@ -61,7 +61,7 @@ impl Walk<'_> {
             self.note(&path, at);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
                 Some(key) => row.extend(self.value(key, &path, value).map(|value| (name.get_ref().to_string(), value))),
-                None => self.refuse(&path, at, self.schema.unknown(&format!("{list}.{}", name.get_ref()))),
+                None => self.refuse(&path, at, self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref()))),
             }
         }
         for key in self.schema.keys.iter().filter(|key| key.unset == Unset::Refused) {
