@@ -89,7 +89,7 @@ fn perform(name: &'static str, action: Action) {
 
 fn record_hit(name: &str, action: Action) {
     let Some(path) = std::env::var_os("REMUDA_FAILPOINT_MARKS") else { return };
-    let line = format!("{name} {} {}\n", action.word(), std::process::id());
+    let line = format!("{name} {} {}\n", action.as_str(), std::process::id());
     let file = std::fs::OpenOptions::new().create(true).append(true).open(&path);
     if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
         panic!("REMUDA_FAILPOINT_MARKS: {}: {error}", path.display());
