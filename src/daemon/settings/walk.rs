@@ -1,9 +1,7 @@
-//! The file's tables, walked against the schema.
+//! Validates the tables of a settings file against the schema.
 //!
-//! Reading a file into a struct would stop at the first mistake and know no line; the walk finds all of them, and notes
-//! where each key stands for the rules that come after.
-//!
-//! Never here: what a value must look like.
+//! Deserializing straight into a struct would stop at the first error and lose the line numbers. Walking the file finds
+//! every error, and records the line of each key for later checks.
 
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
@@ -11,23 +9,25 @@ use toml::{Spanned, Table, Value};
 use super::form::describe_value;
 use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, insert_at_path};
 
-/// A walk through one file.
+/// The state of a validation pass over one settings file.
 pub(super) struct Walk<'a> {
     pub(super) schema: &'a Schema,
-    /// The place of a byte of the file.
+    /// Maps a byte offset in the file to its file name and line.
     pub(super) place: &'a dyn Fn(usize) -> Origin,
     pub(super) settings: &'a mut Settings,
     pub(super) problems: &'a mut Vec<Problem>,
 }
 
 impl Walk<'_> {
-    /// The keys of the section at `prefix`, a path that ends with a dot, or nothing for the top.
+    /// Validates and stores the keys of one section. `prefix` is the section's path with a trailing dot, or empty for
+    /// the top level.
     pub(super) fn section(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let path = format!("{prefix}{}", name.get_ref());
             let inside = format!("{path}.");
             self.note(&path, name.span().start);
-            // A quoted name with a dot in it is one name; the schema's dots are sections.
+            // A quoted name that contains a dot is a single key, so it must not match a schema path, in which dots
+            // separate sections.
             let known = self.schema.find(&path).filter(|_| !name.get_ref().contains('.'));
             match (known, value.get_ref()) {
                 (Some(Key { form: Form::Tables, .. }), DeValue::Array(items)) => {
@@ -47,7 +47,7 @@ impl Walk<'_> {
         }
     }
 
-    /// One table of a list of them.
+    /// Validates and converts one entry in a list of tables.
     fn row(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
         let (at, path) = (item.span().start, format!("{list}[{index}]"));
         self.note(&path, at);
@@ -73,7 +73,7 @@ impl Walk<'_> {
         Value::Table(row)
     }
 
-    /// The value of a key, unless it is not of its form.
+    /// Converts the value of `key`. If it is invalid, records the problem and returns `None`.
     fn value(&mut self, key: &Key, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         match key.form.convert(value) {
             Ok(value) => Some(value),

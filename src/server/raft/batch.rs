@@ -1,24 +1,27 @@
-//! Write batching on the leader: a first-in, first-out queue of commands, drained into frames. A frame is one entry of the log.
+//! Write batching on the leader. Commands wait in a FIFO queue and are drained into frames, each of which is one log
+//! entry.
 //!
 //! ```text
 //!   propose ─encode─> groups ──> queue ──drain ≤ 256 commands and 1 MiB, stamp──> raft.write(frame).with_leader(term)
-//!                                                                  answers, each group's to its caller <──┘
+//!                                                               results, sent to each group's caller <──┘
 //! ```
 //!
-//! 1. Commands that are proposed together become *groups*. A group is one buffer, one item of the queue and one answer, so its
-//!    commands share what these cost.
-//! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more than a
-//!    command in it. So the next frame goes once it is full, or has as many commands as are still in flight. One or two
-//!    callers never wait, and no timer holds anything back.
-//! 3. A frame is bounded in bytes, too: a follower must have synced it well before its append stream counts as stalled.
+//! 1. Commands that are proposed together form *groups*. A group uses one buffer, one queue item and one response, so
+//!    its commands share that overhead.
+//! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more
+//!    than a command within it, so the next frame is sent only when it is full or has as many commands as are still in
+//!    flight. One or two callers never wait, and there is no batching timer.
+//! 3. A frame's size in bytes is limited too, because a follower must sync it well before its append stream is
+//!    considered stalled.
 //!
-//! Invariants
-//! * A group stands in one frame, in the order in which it was proposed.
-//! * A frame is written only as the leader of the term it is stamped in.
-//! * A caller hears "absent" only where openraft refused the frame before it entered the log. A frame that was
-//!   discarded, or whose answer never came, is unknown: an openraft error after that point proves nothing.
-//! * A leader that has lost its quorum takes nothing on, and answers at once what it took on before: its callers may
-//!   find one that has a quorum long before their deadlines.
+//! # Invariants
+//! * A group is never split across frames, and its commands stay in the order in which they were proposed.
+//! * A frame is written only while this replica leads the term that the frame is stamped with.
+//! * A caller is told that its command had no effect only if the frame was rejected before it entered the log. If the
+//!   frame was discarded later, or no response arrived, the outcome is unknown, because an openraft error at that point
+//!   proves nothing.
+//! * A leader that has lost its quorum accepts no commands and immediately fails those in flight, so that their callers
+//!   can find a working leader well before their deadlines.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,63 +44,65 @@ use super::propose::{Committed, ProposeError, Proposed, unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
 use crate::{failpoint, ticks};
 
-/// Commands that may wait in the queue: above that callers are refused at once, instead of after their deadline.
+/// The maximum number of commands in the queue. Beyond it, callers are rejected immediately instead of timing out.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
-/// Bytes of commands in one frame: sent and synced in a fraction of the stall limit. A larger command goes alone.
+/// The maximum size of a frame's commands in bytes, chosen so that a frame is sent and synced well within the stall
+/// timeout. A larger command gets a frame to itself.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Bytes of one command; above that it is refused. Twice what the client port takes as one request, an eighth of what a
-/// peer takes as one message.
+/// The maximum size of one command in bytes. It is twice the size limit of a client request and an eighth of the size
+/// limit of a peer message.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
-/// Commands that go through the queue as one: a quarter of a frame, so that frames are filled well by groups of any size.
+/// The maximum number of commands in a group. It is a quarter of a frame, so that groups of any size fill frames well.
 const GROUP_COMMANDS_MAX: usize = FRAME_COMMANDS_MAX / 4;
-/// Bytes of a group, for the same reason. A larger command goes alone.
+/// The maximum size of a group in bytes, which is a quarter of a frame. A larger command gets a group to itself.
 const GROUP_BYTES_MAX: usize = FRAME_BYTES_MAX / 4;
-/// Frames of one term between openraft and their answers: one each that is being synced, replicated and applied, and one
-/// more so that none of these waits.
+/// The maximum number of frames in flight per term: one being synced, one being replicated, one being applied, and a
+/// spare so that no stage sits idle.
 const FRAMES_IN_FLIGHT_MAX: usize = 4;
-/// A frame's answer is awaited no longer than this, whatever its callers want: a deposed leader's may never come.
+/// The longest time to wait for a frame's result, regardless of the callers' deadlines. A deposed leader may never get
+/// the result.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// Commands on their way into a frame, together.
+/// A group of commands waiting in the queue to be put into a frame.
 struct QueueItem {
-    /// The commands, encoded where they were proposed.
+    /// The commands, already encoded by the task that proposed them.
     requests: EncodedRequests,
-    /// Propose them only in this term.
+    /// If set, the commands may only be proposed in this term.
     term: Option<u64>,
-    /// Not worth proposing after this.
+    /// The time after which the commands are rejected instead of proposed.
     deadline: Instant,
-    /// Where their answers go.
+    /// The caller that receives the results.
     answer: Caller,
-    /// Their part of [`QUEUE_COMMANDS_MAX`].
+    /// The permits that count these commands against [`QUEUE_COMMANDS_MAX`].
     _room: OwnedSemaphorePermit,
 }
 
 type Queue = mpsc::UnboundedReceiver<QueueItem>;
 
-/// Who waits for a group: one answer per command, in their order.
+/// A caller that is waiting for the results of a group. It receives one result per command, in order.
 struct Caller {
     count: usize,
     answers: oneshot::Sender<Vec<Proposed>>,
 }
 
 impl Caller {
-    /// Answers each of its commands with this error. The caller may have gone.
+    /// Fails each of the caller's commands with `error`. Does nothing if the caller has stopped waiting.
     fn fail(self, error: &ProposeError) {
         let _ = self.answers.send(vec![Err(error.clone()); self.count]);
     }
 }
 
-/// The sending end of the queue.
+/// A handle for submitting commands to the leader's batching queue.
 #[derive(Clone)]
 pub struct Batcher {
     queue: mpsc::UnboundedSender<QueueItem>,
-    /// Bounds the queue: one permit for each command.
+    /// Limits the length of the queue, with one permit per command.
     room: Arc<Semaphore>,
     metrics: RaftMetrics,
 }
 
 impl Batcher {
-    /// Starts the task that drains the queue. It ends when the last handle is dropped.
+    /// Spawns the task that drains the queue. The task exits when the last handle is dropped.
     pub fn start(raft: Raft, clock: Arc<Clock>, metrics: RaftMetrics) -> Batcher {
         let (sender, queue) = mpsc::unbounded_channel();
         let writer = FrameWriter { raft, clock, metrics: metrics.clone() };
@@ -109,17 +114,17 @@ impl Batcher {
         Batcher { queue, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
     }
 
-    /// Queues `requests` in their order and waits for their answers until `deadline`.
+    /// Queues `requests` in order and waits until `deadline` for their results.
     pub async fn propose(&self, term: Option<u64>, requests: Vec<Request>, deadline: Instant) -> Vec<Proposed> {
         let parts = group(&requests);
         drop(requests);
         self.propose_parts(term, parts, deadline).await
     }
 
-    /// As [`Batcher::propose`], the requests of a frame in which a follower hands them on.
+    /// Like [`Batcher::propose`], but takes an encoded frame of requests that a follower has forwarded.
     ///
     /// # Errors
-    /// This replica does not understand them; nothing of them was proposed.
+    /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.
     pub async fn propose_frame(
         &self,
         term: Option<u64>,
@@ -152,7 +157,8 @@ impl Batcher {
         answers
     }
 
-    /// Puts a part into the queue: how many commands it has, and where their answers come.
+    /// Adds `part` to the queue. Returns its number of commands, and either a receiver for their results or the reason
+    /// why it was rejected.
     fn enqueue(
         &self,
         part: Part,
@@ -176,12 +182,12 @@ impl Batcher {
     }
 }
 
-/// What becomes of commands that are proposed together, in their order.
+/// A consecutive part of the commands that were proposed together.
 #[derive(Debug, PartialEq)]
 enum Part {
-    /// They go through the queue as one.
+    /// Commands that go through the queue as one item.
     Group(EncodedRequests),
-    /// One command of so many bytes, which is more than any may have.
+    /// A single command that exceeds [`COMMAND_BYTES_MAX`], with its size in bytes.
     TooLarge(usize),
 }
 
@@ -194,7 +200,7 @@ impl Part {
     }
 }
 
-/// Encodes requests in groups; a large one goes alone.
+/// Encodes `requests` and splits them into groups. A large request gets a group to itself.
 fn group(requests: &[Request]) -> Vec<Part> {
     let mut parts = Vec::with_capacity(requests.len().div_ceil(GROUP_COMMANDS_MAX));
     let mut group = EncodedRequests::default();
@@ -225,11 +231,12 @@ fn group(requests: &[Request]) -> Vec<Part> {
     parts
 }
 
-/// The requests that a follower hands on in a frame, as its bytes have them where they are one group. They are decoded all the
-/// same: what is in the log every replica must understand, or it stops.
+/// Splits a frame forwarded by a follower into groups, reusing its bytes if it fits into one group.
+///
+/// The frame is decoded even then, because a replica stops if it finds an entry in the log that it cannot decode.
 ///
 /// # Errors
-/// This replica does not understand them.
+/// Fails if this replica cannot decode the frame.
 fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     let requests = Frame::decode(frame)?.requests;
     let fits =
@@ -238,7 +245,7 @@ fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
 }
 
-/// What the draining task works with.
+/// The handles that the batching task needs to write frames.
 struct FrameWriter {
     raft: Raft,
     clock: Arc<Clock>,
@@ -254,7 +261,8 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
             gathered.push_back(item);
         }
         let Some(place) = places.next(&writer.clock, &mut queue, &mut gathered).await else {
-            // Earlier frames may keep their places until another leader has decided on them.
+            // Reject the commands now, because earlier frames may hold their slots until a new leader decides their
+            // fate.
             gathered.drain(..).for_each(|item| refuse(item.answer));
             continue;
         };
@@ -263,20 +271,20 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
     }
 }
 
-/// The places of frames under way. Each term has its own: openraft answers those of an earlier one in its own time, and a
-/// leader that is elected again must not wait for that.
+/// Limits the number of frames in flight. Each term has its own slots, because openraft may take a long time to resolve
+/// the frames of an earlier term, and a re-elected leader must not wait for them.
 struct Places {
     term: Option<u64>,
     pipeline: Arc<Pipeline>,
-    /// When to look whether this replica still leads.
+    /// The interval at which a waiting task checks whether this replica is still the leader.
     looks: Interval,
 }
 
-/// The frames of a term that are under way.
+/// Tracks the frames in flight for one term.
 #[derive(Default)]
 struct Pipeline {
     load: Mutex<Load>,
-    /// Notified when one has ended.
+    /// Notified when a frame completes and releases its slot.
     freed: Notify,
 }
 
@@ -286,29 +294,29 @@ struct Load {
     commands: usize,
 }
 
-/// Why a frame cannot go yet.
+/// The reason why a frame cannot be sent yet.
 #[derive(Debug, PartialEq, Eq)]
 enum Lack {
-    /// All places are taken.
+    /// All slots for frames in flight are taken.
     Place,
-    /// It has fewer commands than are under way.
+    /// The frame has fewer commands than are already in flight.
     Commands,
 }
 
-/// A frame's place, until it is answered.
+/// A guard that counts a frame as in flight until it is dropped.
 struct Place {
     pipeline: Arc<Pipeline>,
     commands: usize,
 }
 
 impl Places {
-    /// All free. Needs a tokio runtime.
+    /// Creates the slots, all of them free. Must be called within a tokio runtime.
     fn new() -> Self {
         Self { term: None, pipeline: Arc::default(), looks: ticks::every(TICK) }
     }
 
-    /// A place for what is gathered, once there is enough of it; gathers meanwhile. `None` where this replica does not lead, or
-    /// leads without a quorum.
+    /// Moves items from `queue` into `gathered` until a frame may be sent, and returns a slot for it. Returns `None` if
+    /// this replica is not the leader or has lost its quorum.
     async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<Place> {
         loop {
             let term = clock.leads_in().filter(|_| !clock.has_lost_quorum())?;
@@ -337,7 +345,7 @@ impl Places {
 }
 
 impl Pipeline {
-    /// A place for a frame of so many commands.
+    /// Takes a slot for a frame with the given number of commands, or returns the reason why the frame must wait.
     fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
         let mut load = pipeline.load.lock();
         if load.frames == FRAMES_IN_FLIGHT_MAX {
@@ -362,12 +370,13 @@ impl Drop for Place {
     }
 }
 
-/// Answers a caller that this replica cannot take its commands on.
+/// Tells `caller` that this replica is not a leader that can accept its commands.
 fn refuse(caller: Caller) {
     caller.fail(&ProposeError::NoLeader { hint: None });
 }
 
-/// Takes what fits into one frame, at least one. `size` returns commands and bytes.
+/// Removes and returns as many items as fit into one frame, but at least one. `size` returns an item's number of
+/// commands and bytes.
 fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
     let (mut count, mut commands, mut bytes) = (0, 0, 0);
     for item in gathered.iter() {
@@ -381,14 +390,14 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
     gathered.drain(..count).collect()
 }
 
-/// Stamps the items that are still wanted in the current term and hands their frame to openraft.
+/// Rejects items that have expired or belong to another term, stamps the rest as one frame, and submits it to openraft.
 async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
     let (mut requests, mut answers) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
     for item in items {
-        // A caller that is gone, or late, is spared the work: nothing of it is in the log.
+        // Skip commands whose deadline has passed. They never enter the log.
         if item.deadline <= now {
             item.answer.fail(&not_accepted("the deadline passed while the command waited for the leader"));
         } else if term.is_none() || item.term.is_some_and(|wanted| Some(wanted) != term) {
@@ -423,7 +432,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
             response = &mut response => (response, Some(answers)),
             () = lost_quorum(&clock) => {
                 fail_all(answers, &unknown("the leader has lost its quorum"));
-                // The frame is still openraft's, and keeps its place.
+                // The frame keeps its slot until openraft resolves it.
                 (response.await, None)
             }
         };
@@ -436,7 +445,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
     });
 }
 
-/// Resolves when this replica leads without a quorum.
+/// Waits until this replica is a leader that has lost its quorum.
 async fn lost_quorum(clock: &Clock) {
     let mut looks = tokio::time::interval(TICK);
     loop {
@@ -447,7 +456,7 @@ async fn lost_quorum(clock: &Clock) {
     }
 }
 
-/// Gives each caller that still waits its part of what became of the frame.
+/// Sends the outcome of a frame to the callers that are still waiting for it.
 fn finish(
     clock: &Clock,
     term: u64,
@@ -475,7 +484,7 @@ fn finish(
     fail_all(callers.unwrap_or_default(), &error);
 }
 
-/// Answers all commands of these callers with this error.
+/// Fails all commands of `callers` with `error`.
 fn fail_all(callers: Vec<Caller>, error: &ProposeError) {
     callers.into_iter().for_each(|caller| caller.fail(error));
 }
@@ -489,12 +498,12 @@ fn deliver(answer: Answer, callers: Vec<Caller>) {
         Ok(Committed { revision, term, ordinal, result, first })
     });
     for caller in callers {
-        // A caller that has gone does not hear it.
+        // The send fails only if the caller has stopped waiting.
         let _ = caller.answers.send(committed.by_ref().take(caller.count).collect());
     }
 }
 
-/// The wall clock in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -1,29 +1,30 @@
-//! Decides, when a replica starts, whether its data counts and what its role in the cluster is.
+//! Decides, when a replica starts, whether its data is still valid and how it takes part in the cluster.
 //!
-//! It asks the replicas of its settings, the members that its data names, and those that they name, who they are. An empty
-//! one asks again until there is a decision.
+//! The replica sends `Identify` to the peers in its settings, the members in its data, and any members that those
+//! report. An empty replica repeats this until it reaches a decision. The *founders* are the replicas that the settings
+//! list for creating the cluster.
 //!
-//! | data folder | answers | decision |
+//! | data directory | responses | decision |
 //! |---|---|---|
-//! | any | another process has the same number and store | the folder is a copy: `REPLICA_DUPLICATED` |
-//! | has a log or a vote | the leader says that this replica is no member, or that it acknowledged entries which are not there | its data does not count: it starts anew, as an empty one |
-//! | | anything else, silence included | it goes on |
-//! | empty | a membership names its store | it joins, under the number that it has there |
-//! | | the same, but the leader has heard it acknowledge entries | its store does not count: it starts anew |
-//! | | others have data | it waits to be admitted |
-//! | | an empty one knows a cluster: it was removed from it, or waits for it | it waits for the address of a member |
-//! | | all founders answer, and are empty | the first of them initializes the cluster |
-//! | | a founder is silent | it waits for that one |
+//! | any | another process has the same replica id and store id | the directory is a copy: `REPLICA_DUPLICATED` |
+//! | has a log or a vote | the leader says that this replica is not a member, or has acknowledged entries that it lacks | discard the data and start empty |
+//! | | anything else, including no response | continue as before |
+//! | empty | a membership includes its store id | join, with the replica id from that membership |
+//! | | the same, but the leader has seen it acknowledge entries | discard the store id and start again |
+//! | | other replicas have data | wait to be admitted |
+//! | | an empty peer knows of a cluster, because it was removed from it or is waiting to join it | wait for the address of a member |
+//! | | all founders respond and are empty | the first founder initializes the cluster |
+//! | | a founder does not respond | wait for that founder |
 //!
-//! Invariants
-//! * Two replicas never initialize: all founders must be empty, and only the first acts. The membership that it writes
-//!   fixes each member's store.
-//! * Nobody initializes a cluster with a replica that was removed from another: that one may live where the settings do not
-//!   lead.
-//! * Data is given up only at the word of a leader of the same cluster that a quorum has acknowledged just before. So a
-//!   restored cluster takes no data from replicas of the former one.
+//! The bootstrap command itself is proposed later, by the first leader.
 //!
-//! Never here: proposing the bootstrap command. The first leader does that.
+//! # Invariants
+//! * At most one replica initializes the cluster: all founders must be empty, and only the first one acts. The
+//!   membership that it writes records each member's store id.
+//! * A cluster is never initialized with a replica that was removed from another cluster, because that cluster may
+//!   still be running at addresses that are not in the settings.
+//! * Data is discarded only on the word of a leader of the same cluster that a quorum has just confirmed. A restored
+//!   cluster therefore never makes the replicas of the original cluster discard their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,54 +33,56 @@ use remuda_wire::raft::v1 as peer;
 use super::introduction::{Answers, Introduction};
 use super::types::{ASSIGNED_FROM, Member, ReplicaId};
 
-/// What a data folder has of the cluster.
+/// A summary of the Raft state that a non-empty data directory holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The cluster's id; empty before its first command was applied.
+    /// The id of the cluster. Empty until the cluster's first command has been applied.
     pub cluster: String,
-    /// The highest term in which the replica has promised anything.
+    /// The highest term in which the replica has voted or accepted entries.
     pub term: u64,
-    /// Index of the last entry.
+    /// The index of the last log entry.
     pub last_log: u64,
 }
 
-/// The replicas that form the cluster if there is none.
+/// The replicas that create the cluster if none exists yet.
 #[derive(Debug, Clone, Default)]
 pub struct Founders {
-    /// Their peer endpoints, by their numbers.
+    /// The peer endpoints of the founders, by replica id.
     pub endpoints: BTreeMap<ReplicaId, String>,
-    /// This replica's number among them, where the settings say it.
+    /// This replica's id, if the settings specify it.
     pub own: Option<ReplicaId>,
-    /// False where an empty replica must wait for a cluster that is restored elsewhere, or that it was removed from.
+    /// Whether this replica may create a cluster. `false` if it must wait for a cluster that is being restored
+    /// elsewhere or that it was removed from.
     pub may_found: bool,
 }
 
 impl Founders {
-    /// Whether `replica`, which is this one, would found a cluster without asking another replica if its disk were empty.
+    /// Returns `true` if this replica, whose id is `replica`, would create a cluster without asking any peer if its
+    /// disk were empty.
     pub fn found_alone(&self, replica: ReplicaId) -> bool {
         let is_founder = self.own.is_some() || self.endpoints.contains_key(&replica);
         self.may_found && is_founder && self.endpoints.len() == 1
     }
 }
 
-/// What a replica does at its start.
+/// The action that a replica takes when it starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// It goes on as the member that it was.
+    /// Continue as the same member as before.
     Continue,
-    /// It becomes a member under this number; the others contact it.
+    /// Join the cluster with this replica id, and wait for the other members to make contact.
     Join(ReplicaId),
-    /// It initializes the cluster under this number, with these members.
+    /// Initialize the cluster with this replica id and these members.
     Initialize(ReplicaId, BTreeMap<ReplicaId, Member>),
-    /// Its data does not count, for this reason.
+    /// Set the existing data aside and start empty, for the given reason.
     StartAnew(String),
-    /// The process at this endpoint has the same data folder.
+    /// Stop, because the process at this endpoint uses a copy of the same data directory.
     Duplicated(String),
-    /// It must ask again.
+    /// Wait, then ask the peers again.
     Wait {
-        /// What it waits for.
+        /// A description of what the replica is waiting for.
         reason: String,
-        /// The cluster that it wants to join, if there is one.
+        /// The id of the cluster that the replica wants to join, or empty if it knows of none.
         cluster: String,
     },
 }
@@ -90,7 +93,8 @@ impl Decision {
     }
 }
 
-/// The table above. `memory` is `None` for an empty folder.
+/// Decides how this replica starts, following the table in the module documentation. `memory` is `None` if the data
+/// directory is empty.
 pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
     let store = me.identity.store.to_string();
     let twin = others(me, answers)
@@ -119,13 +123,13 @@ pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, a
     }
 }
 
-/// Whether the leader of this cluster has heard this replica acknowledge entries.
+/// Returns `true` if the leader of `cluster` has seen this replica acknowledge log entries.
 fn has_acknowledged(me: &Introduction, cluster: &str, answers: &Answers) -> bool {
     let mut answered = others(me, answers).filter(|(_, answer)| answer.cluster_id == cluster);
     answered.any(|(_, answer)| answer.standing.as_ref().is_some_and(|standing| standing.acknowledged > 0))
 }
 
-/// Why the data of this replica must not count, if the leader of its cluster says so.
+/// Returns the reason why this replica must discard its data, or `None` if no leader of its cluster reports one.
 pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> Option<String> {
     let replica = me.identity.replica;
     let of_cluster = |id: &str| memory.cluster.is_empty() || memory.cluster == id;
@@ -134,7 +138,8 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
         if !standing.is_member {
             return Some(format!("replica {replica} is not a member of the cluster any more"));
         }
-        // A later leader may have replaced entries that this one has heard of.
+        // Trust only a leader whose term is at least ours, because a later leader may have truncated entries that an
+        // earlier one saw acknowledged.
         let forgotten = standing.term >= memory.term && standing.acknowledged > memory.last_log;
         forgotten.then(|| {
             let (acknowledged, last) = (standing.acknowledged, memory.last_log);
@@ -146,7 +151,7 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
     })
 }
 
-/// What other processes have answered.
+/// Returns the successful responses from processes other than this one.
 fn others<'a>(
     me: &'a Introduction,
     answers: &'a Answers,
@@ -155,7 +160,7 @@ fn others<'a>(
     answered.filter(|(_, answer)| answer.process != me.process)
 }
 
-/// Where others have data there is a cluster, or there was one.
+/// Returns a decision to wait if any peer has data, which means that a cluster exists or once existed.
 fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     let with_data: Vec<_> = others(me, answers).filter(|(_, answer)| !answer.empty).collect();
     let (endpoint, _) = with_data.first()?;
@@ -178,9 +183,10 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     })
 }
 
-/// What an empty replica knows of a cluster of which no member answers here.
+/// Returns a reason to wait if an empty peer knows of a cluster from which no member has responded.
 ///
-/// Whoever waits because of it names no cluster itself. Otherwise two could go on telling each other of one that is gone.
+/// A replica that waits for this reason does not advertise the cluster itself. Otherwise two replicas could keep
+/// telling each other about a cluster that is gone.
 fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String> {
     let helps = "add the address of one of its members to `cluster`, and restart this replica";
     others(me, answers).find_map(|(endpoint, answer)| {
@@ -195,7 +201,7 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
     })
 }
 
-/// What happens where no founder has data.
+/// Decides whether to initialize the cluster or keep waiting, when no founder has data.
 fn found(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));

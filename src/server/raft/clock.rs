@@ -1,36 +1,37 @@
-//! Log time, and the contact with the leader, as this replica knows them.
+//! Tracks log time and the freshness of this replica's contact with the leader.
 //!
-//! The leader accumulates log time: each tick adds the monotonic time since the last one, at most the leader lease. It
-//! adds nothing while the last quorum acknowledgement is older than that, or while replicas disagree and writes are
-//! refused. So leases do not expire while they cannot be renewed, wall clocks do not matter, and log time never runs
-//! faster than real time. Followers use the log time of the last accepted append message.
+//! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at the leader
+//! lease. It adds nothing while the last quorum acknowledgement is older than the lease, or while writes are rejected
+//! because the replicas have diverged. As a result, worker leases do not expire while they cannot be renewed, wall
+//! clocks do not matter, and log time never runs faster than real time. Followers use the log time of the last append
+//! message that they accepted.
 //!
-//! A new leader continues from the state's log time, not from that of an earlier leader's messages: a leader in between
-//! may have stamped less, and granted leases by that. So a message's log time holds until a leader of a higher term
-//! sends another, and the driver keeps the state's log time near the accumulator.
+//! A new leader continues from the log time in the applied state, not from an earlier leader's messages, because a
+//! leader in between may have stamped a lower time and granted leases based on it. The log time in a message is
+//! therefore valid only until a leader of a higher term sends its own, and the driver keeps the state's log time close
+//! to the accumulator.
 //!
 //! ```text
 //!   first entry of the term applied ── start at the state's log time ── +tick +tick · (gap: +0) · +tick ──> stamps
 //! ```
 //!
-//! Invariants
-//! * Stamps of one term never go back.
-//! * What is added up to any moment is at most the real time since the start.
-//!
-//! Never here: openraft; proposing (`driver`).
+//! # Invariants
+//! * The stamps within one term never decrease.
+//! * The accumulated time never exceeds the real time since the accumulator started.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_registry::LogTime;
 
-/// How often the accumulator moves, and the driver looks around.
+/// The interval at which log time advances and the driver runs its periodic checks.
 pub const TICK: Duration = Duration::from_millis(100);
 
-/// "No quorum ever acknowledged": far beyond every limit on an age, and fits its field.
+/// The age reported when no quorum has ever acknowledged this leader. It exceeds every age limit and still fits into
+/// the protocol field.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// Log time and contact of one replica.
+/// One replica's view of log time and of its contact with the leader or the quorum.
 #[derive(Debug)]
 pub struct Clock {
     lease: Duration,
@@ -43,7 +44,7 @@ struct Inner {
     contact: Option<LeaderContact>,
 }
 
-/// Log time in a term in which this replica leads.
+/// The running log time for a term in which this replica is the leader.
 #[derive(Debug)]
 struct Accumulator {
     term: u64,
@@ -51,41 +52,42 @@ struct Accumulator {
     ticked_at: Instant,
     acked_at: Option<Instant>,
     stamped_at: Instant,
-    /// The accumulator stood still since the last frame.
+    /// Whether log time was paused at some point since the last frame was stamped.
     gap: bool,
 }
 
-/// What accepted append messages say.
+/// The latest information from the append messages that this replica has accepted.
 #[derive(Debug, Clone, Copy)]
 struct LeaderContact {
     at: Instant,
     quorum_age: Duration,
-    /// The term of the log time.
+    /// The term of the leader that sent `log_time`.
     term: u64,
     log_time: LogTime,
 }
 
-/// What a frame is stamped with.
+/// The time information that the leader puts on a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// The accumulator.
+    /// The leader's current log time.
     pub time: LogTime,
-    /// The accumulator stood still since the term's last frame.
+    /// Whether log time was paused at some point since the previous frame of this term.
     pub gap: bool,
 }
 
 impl Clock {
-    /// A clock that adds nothing while the quorum's acknowledgement is older than `lease`.
+    /// Creates a clock that pauses while the last quorum acknowledgement is older than `lease`.
     pub fn new(lease: Duration) -> Clock {
         Clock { lease, inner: Mutex::default() }
     }
 
-    /// For how long an acknowledgement of the quorum holds.
+    /// Returns how long a quorum acknowledgement remains valid.
     pub fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// Log time as far as this replica knows: the accumulator where it leads, else that of the leader's last message.
+    /// Returns the current log time: the accumulated time on the leader, or the time in the leader's last message on a
+    /// follower.
     pub fn now(&self) -> LogTime {
         let inner = self.inner.lock();
         match (&inner.leading, inner.contact) {
@@ -95,9 +97,10 @@ impl Clock {
         }
     }
 
-    /// How old this replica's knowledge of a working quorum is; `None` if it never had any. On the leader the time
-    /// since the quorum's last acknowledgement was asked for; on a follower the time since a frame was accepted, plus
-    /// the age that the frame carried.
+    /// Returns how long ago this replica last had evidence of a working quorum, or `None` if it never had any.
+    ///
+    /// On the leader, this is the time since it sent the last request that a quorum acknowledged. On a follower, it is
+    /// the time since the last accepted append message plus the quorum age in that message.
     pub fn contact_age(&self) -> Option<Duration> {
         let inner = self.inner.lock();
         match (&inner.leading, inner.contact) {
@@ -106,26 +109,26 @@ impl Clock {
         }
     }
 
-    /// True on a leader whose last quorum acknowledgement is younger than its lease.
+    /// Returns `true` if this replica is the leader and a quorum has acknowledged it within the lease.
     pub fn has_quorum(&self) -> bool {
         let inner = self.inner.lock();
         inner.leading.as_ref().is_some_and(|leading| leading.acked_at.is_some_and(|at| at.elapsed() < self.lease))
     }
 
-    /// True on a leader that a quorum has not acknowledged for two leases: the others may have elected another, and it
-    /// cannot commit new commands.
+    /// Returns `true` if this replica is the leader but no quorum has acknowledged it for twice the lease. It cannot
+    /// commit new commands, and the others may have elected a new leader.
     pub fn has_lost_quorum(&self) -> bool {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
         acked_at.is_some_and(|at| at.elapsed() > self.lease * 2)
     }
 
-    /// The term in which the accumulator runs here.
+    /// Returns the term in which this replica is leading and accumulating log time, or `None` if it is not.
     pub fn leads_in(&self) -> Option<u64> {
         self.inner.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// The stamp for a frame of `term`; `None` if this replica's accumulator does not run in it.
+    /// Returns the stamp for a new frame, or `None` if this replica is not accumulating log time in `term`.
     pub fn stamp(&self, term: u64) -> Option<Stamp> {
         let mut inner = self.inner.lock();
         let leading = inner.leading.as_mut().filter(|leading| leading.term == term)?;
@@ -133,19 +136,19 @@ impl Clock {
         Some(Stamp { time: leading.time(), gap: std::mem::take(&mut leading.gap) })
     }
 
-    /// Marks the gap on the next frame again: the frame that had the mark did not get into the log.
+    /// Sets the gap flag again for the next frame, because the frame that carried it did not enter the log.
     pub fn mark_gap_again(&self, term: u64) {
         if let Some(leading) = self.inner.lock().leading.as_mut().filter(|leading| leading.term == term) {
             leading.gap = true;
         }
     }
 
-    /// How long ago the last frame was stamped; `None` where this replica does not lead.
+    /// Returns the time since the last frame was stamped, or `None` if this replica is not the leader.
     pub fn since_stamp(&self) -> Option<Duration> {
         self.inner.lock().leading.as_ref().map(|leading| leading.stamped_at.elapsed())
     }
 
-    /// The log time of append messages, and the age of the leader's last quorum acknowledgement.
+    /// Returns the age of the last quorum acknowledgement and the current log time, for outgoing append messages.
     pub(crate) fn leader_contact(&self) -> (Duration, LogTime) {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
@@ -160,8 +163,8 @@ impl Clock {
         inner.contact = Some(inner.contact.map_or(new, |known| known.merge(new)));
     }
 
-    /// This replica leads in `term`, whose first entry is applied: log time continues from the state's. `acked_at` is
-    /// the time at which the request was sent that a quorum has acknowledged last.
+    /// Starts accumulating log time for `term`, continuing from the state's `log_time`. Call this once the first entry
+    /// of the term has been applied. `acked_at` is the send time of the last request that a quorum acknowledged.
     pub(crate) fn begin(&self, term: u64, log_time: LogTime, acked_at: Option<Instant>) {
         let mut inner = self.inner.lock();
         if inner.leading.as_ref().is_some_and(|leading| leading.term == term) {
@@ -173,26 +176,26 @@ impl Clock {
         inner.leading = Some(accumulator);
     }
 
-    /// Adds log time at once, for a failpoint.
+    /// Advances log time immediately by the given duration. Used by a failpoint.
     pub(crate) fn leap(&self, by: Duration) {
         if let Some(leading) = &mut self.inner.lock().leading {
             leading.elapsed += by;
         }
     }
 
-    /// This replica does not lead.
+    /// Stops accumulating log time because this replica is no longer the leader.
     pub(crate) fn end(&self) {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.take() {
-            // Log time must not go back until the next leader sends its own.
+            // Remember the last log time, so that it does not go backwards before the next leader sends its own.
             let quorum_age = leading.acked_at.map_or(NEVER, |at| at.elapsed());
             let own = LeaderContact { at: Instant::now(), quorum_age, term: leading.term, log_time: leading.time() };
             inner.contact = Some(inner.contact.map_or(own, |known| known.merge(own)));
         }
     }
 
-    /// One tick of the leader. `acked_at` is as for [`begin`](Self::begin); `diverged` is true while the state refuses
-    /// writes because replicas disagree.
+    /// Advances the leader's log time by one tick. `acked_at` is as in [`begin`](Self::begin), and `diverged` is `true`
+    /// while writes are rejected because the replicas' states differ.
     pub(crate) fn tick(&self, acked_at: Option<Instant>, diverged: bool) {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.as_mut() {
@@ -202,8 +205,10 @@ impl Clock {
 }
 
 impl LeaderContact {
-    /// What both messages say together. They may come over two connections, so the fresher contact counts. Log time
-    /// never goes back in a term, and is zero while a leader's accumulator does not run yet.
+    /// Combines the information from two append messages.
+    ///
+    /// Messages can arrive out of order over two connections, so the fresher contact wins. Log time never decreases
+    /// within a term, and a log time of zero, which a leader sends until its accumulator starts, is ignored.
     fn merge(self, new: LeaderContact) -> LeaderContact {
         let fresher = new.at.checked_sub(new.quorum_age) >= self.at.checked_sub(self.quorum_age);
         let contact = if fresher { new } else { self };

@@ -1,24 +1,22 @@
-//! A replica's data folder: makes it, locks it, and checks whose it is.
+//! Creates, locks and validates a replica's data directory.
 //!
-//! The folder carries the replica's identity: its number, and a random store id.
+//! The directory records the replica's identity, which consists of its replica id and a random store id.
 //!
 //! ```text
-//!   <data>/LOCK               held for the life of the process: one replica per folder
+//!   <data>/LOCK               held for the life of the process, so that only one replica uses the directory
 //!   <data>/replica/store      replica id, store id
-//!   <data>/replica/log/       the log's database and seal   } both name the same replica and store
+//!   <data>/replica/log/       the log's database and seal   } both record the same replica id and store id
 //!   <data>/replica/state/     the state's databases         }
-//!   <data>/replica.removed-N  what replica N had when the cluster went on without it; deleted once this one votes again
+//!   <data>/replica.removed-N  the data of replica N after it was removed; deleted once this replica is a voter again
 //! ```
 //!
-//! The folder is moved to its place when all three hold the identity and are synced (`unfinished`). After that, a folder in
-//! which one of the three lacks it or says something else was damaged or put together by hand, and the replica refuses to
-//! start.
+//! A new directory is moved into place only after all three parts hold the identity and are synced (see `unfinished`).
+//! If a part later lacks the identity or has a different one, the directory was damaged or assembled by hand, and the
+//! replica refuses to start. The cluster id is not stored here, but in the state and in each snapshot's manifest.
 //!
-//! Invariants
-//! * A store id is drawn once per folder and never again: it is how the others know that this replica still remembers
-//!   what it promised. Only an empty folder, which has promised nothing, is made anew under another number.
-//!
-//! Never here: asking peers (`bootstrap`), the cluster's id: that is in the state and in each snapshot's manifest.
+//! # Invariants
+//! * A store id is generated once per directory and never reused. It tells the other replicas that this one still has
+//!   its votes and entries. Only an empty directory can be recreated with a different replica id.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,88 +33,91 @@ use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
 
-/// What the names of folders begin with that do not count any more.
+/// The name prefix of the directories that hold the data of a removed member.
 const REMOVED: &str = "replica.removed-";
 
-/// Why a data folder cannot be used.
+/// An error from opening or creating a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process uses it.
+    /// Another process has locked the directory.
     #[error("data folder {} is in use by another process", .0.display())]
     InUse(PathBuf),
-    /// The service could not read what root makes.
+    /// This process runs as root, but the directory is used by another user, who could not read the files that root
+    /// would create.
     #[error(
         "{} is used by user {owner}, who could not use what root makes there: run this as `sudo -u '#{owner}' remuda ..`. If root is \
          to use it from now on: `chown -R root {}`", .path.display(), .path.display()
     )]
     OtherUser {
-        /// The data folder.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Who has used it.
+        /// The id of the user who uses the directory.
         owner: u32,
     },
-    /// Another user has made what this one cannot use.
+    /// The directory contains a file that belongs to another user and that this process cannot access.
     #[error(
         "{} belongs to user {owner}, and this one cannot use it. A replica that root has started leaves such files. To take them \
          back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
     )]
     Foreign {
-        /// A file or folder.
+        /// The path of the inaccessible file or directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The id of the user who owns `path`.
         owner: u32,
-        /// The user of this process.
+        /// The effective user id of this process.
         me: u32,
-        /// The data folder.
+        /// The path of the data directory.
         root: PathBuf,
     },
-    /// It belongs to another replica.
+    /// The directory belongs to a different replica than the settings specify.
     #[error(
         "the data folder belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or leave it out. If the \
          folder is there by mistake, move the folder `replica` in `data_dir` away"
     )]
     OtherReplica {
-        /// Whose it is.
+        /// The replica id stored in the directory.
         found: ReplicaId,
-        /// The replica of the settings.
+        /// The replica id in the settings.
         configured: ReplicaId,
     },
-    /// A restore into it was killed. An empty replica in its place might form another cluster.
+    /// A restore into the directory was interrupted. Starting empty instead could create a second cluster.
     #[error(
         "a restore of this replica was interrupted: repeat `remuda backup restore`, or remove {} to start without its data",
         .0.display()
     )]
     HalfRestored(PathBuf),
-    /// Its three parts do not agree.
+    /// The store file, the log and the state are invalid or disagree about the replica's identity.
     #[error("the data folder is damaged: {0}")]
     Damaged(String),
-    /// The file system or RocksDB.
+    /// A file system or RocksDB operation failed.
     #[error("cannot {what}: {error}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What went wrong.
+        /// The underlying error.
         error: io::Error,
     },
 }
 
-/// A data folder that this process has locked.
+/// A data directory that this process has locked.
 #[derive(Debug)]
 pub struct DataDir {
-    /// The replica and store that it belongs to.
+    /// The replica id and store id recorded in the directory.
     pub identity: Identity,
-    /// The folder of the settings.
+    /// The directory named by the `data_dir` setting.
     root: PathBuf,
-    /// Released by the kernel when the process ends, however it ends.
+    /// The lock on the directory. The kernel releases it when the process exits, even after a crash.
     _lock: LockedFile,
 }
 
 impl DataDir {
-    /// Takes the folder at `root`. `configured` is the replica's number in the settings, where they have one: an empty
-    /// folder is made under it, and one of another founder is refused.
+    /// Locks the data directory at `root`, creating it if necessary.
+    ///
+    /// `configured` is the replica id from the settings, if any. An empty directory takes that id, and a directory that
+    /// belongs to a different founder is rejected.
     ///
     /// # Errors
-    /// [`DataDirError`]; nothing was changed then, but for litter of an unfinished making.
+    /// Returns [`DataDirError`]. Nothing is changed in that case, except for the leftovers of an interrupted creation.
     pub fn open(root: &Path, configured: Option<ReplicaId>) -> Result<DataDir, DataDirError> {
         Self::lock(root, configured).map_err(|error| error.at(root))
     }
@@ -140,21 +141,24 @@ impl DataDir {
         let folder = DataDir { identity, root: root.to_owned(), _lock: lock };
         match configured.filter(|configured| founder && *configured != identity.replica) {
             None => Ok(folder),
-            // The settings were corrected before anything was promised.
+            // The id in the settings was corrected before the replica voted or stored an entry.
             Some(configured) if folder.is_empty() => folder.renumber(configured),
             Some(configured) => Err(DataDirError::OtherReplica { found: identity.replica, configured }),
         }
     }
 
-    /// Whether the replica has neither voted nor got an entry. A log that does not open may have something.
+    /// Returns `true` if the replica has neither voted nor stored an entry. Returns `false` if the log cannot be
+    /// opened.
     fn is_empty(&self) -> bool {
         LogStore::open(&self.log(), &LogOptions::default()).is_ok_and(|log| log.is_empty())
     }
 
-    /// Makes the folder, which is empty and not open, anew under the number that the cluster has for its store.
+    /// Recreates the directory with the replica id that the cluster assigned, keeping the store id. The log must be
+    /// empty, and no database may be open.
     ///
     /// # Errors
-    /// Any of the file system. After a crash in between the folder is made with another store, as after a lost disk.
+    /// Returns any file system error. After a crash partway through, the next start creates a new store id, as if the
+    /// disk had been lost.
     pub fn renumber(mut self, replica: ReplicaId) -> Result<DataDir, DataDirError> {
         self.identity.replica = replica;
         let away = fs::rename(self.root.join("replica"), Origin::Nothing.path(&self.root));
@@ -163,14 +167,14 @@ impl DataDir {
         Ok(self)
     }
 
-    /// Sets the folder aside, which is not open, and makes an empty one in its place.
+    /// Moves the replica's data aside and creates an empty directory with a new store id. No database may be open.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn start_anew(mut self, configured: Option<ReplicaId>) -> Result<DataDir, DataDirError> {
         let aside = self.root.join(format!("{REMOVED}{}", self.identity.replica));
         if aside.exists() {
-            // An older state of the same replica.
+            // This is older data of the same replica.
             fs::remove_dir_all(&aside).map_err(io_error("remove an old data folder"))?;
         }
         fs::rename(self.root.join("replica"), &aside).map_err(io_error("set the data folder aside"))?;
@@ -180,16 +184,16 @@ impl DataDir {
         Ok(self)
     }
 
-    /// Whether this replica was a member of a cluster that went on without it, and has not voted since.
+    /// Returns `true` if this replica was removed from a cluster and has not become a voter again.
     pub fn was_removed(&self) -> bool {
         let mut items = fs::read_dir(&self.root).into_iter().flatten().flatten();
         items.any(|item| item.file_name().to_string_lossy().starts_with(REMOVED))
     }
 
-    /// Deletes what was set aside.
+    /// Deletes the data that was moved aside when this replica was removed from a cluster.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn delete_removed(&self) -> io::Result<()> {
         for item in fs::read_dir(&self.root)? {
             let item = item?;
@@ -201,25 +205,25 @@ impl DataDir {
         Ok(())
     }
 
-    /// The folder of the settings.
+    /// Returns the directory named by the `data_dir` setting.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Where the log is.
+    /// Returns the directory of the Raft log.
     pub fn log(&self) -> PathBuf {
         self.root.join("replica/log")
     }
 
-    /// Where the state is.
+    /// Returns the directory of the state machine's databases.
     pub fn state(&self) -> PathBuf {
         self.root.join("replica/state")
     }
 
-    /// Checks that what `part` (`log`, `state`) holds is this folder's identity.
+    /// Checks that `found`, the identity stored in `part` (`log` or `state`), matches the identity of this directory.
     ///
     /// # Errors
-    /// [`DataDirError::Damaged`] if it is not.
+    /// Returns [`DataDirError::Damaged`] if it is missing or different.
     pub fn check(&self, part: &'static str, found: Option<Identity>) -> Result<(), DataDirError> {
         match found {
             Some(found) if found == self.identity => Ok(()),
@@ -231,9 +235,9 @@ impl DataDir {
     }
 }
 
-/// Locks the data folder for this process, and makes it if there is none.
+/// Locks the data directory for this process, creating the directory if it does not exist.
 pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
-    // Others on this machine must not read the state.
+    // Other users on this machine must not be able to read the state.
     files::make_private_folder(root).map_err(io_error("make the data folder"))?;
     refuse_root(root)?;
     let lock = File::create(root.join("LOCK")).map_err(io_error("open the lock file"))?;
@@ -247,12 +251,14 @@ pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
     Ok(lock)
 }
 
-/// Fails where root would make files that the folder's user cannot read.
+/// Fails if this process runs as root in another user's directory, where it would create files that the user cannot
+/// read.
 fn refuse_root(root: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    // Whoever used it first has made the lock file, also where the folder itself is another's, as in a container.
+    // The owner of the lock file is the user who first used the directory. The directory itself may have a different
+    // owner, as in a container.
     let used = fs::metadata(root.join("LOCK")).or_else(|_| fs::metadata(root));
     match used.map_or(0, |file| file.uid()) {
         0 => Ok(()),
@@ -260,10 +266,11 @@ fn refuse_root(root: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// What this user may not use of a replica's folder, although it could not be opened without: root has made it.
+/// Searches the data directory for a file that the replica needs but this user cannot access, typically because root
+/// created it. Returns an error that describes the first one.
 pub(super) fn find_foreign(root: &Path) -> Option<DataDirError> {
     const FOLDER: Access = Access::READ_OK.union(Access::WRITE_OK).union(Access::EXEC_OK);
-    // Others may have something of their own beside it: a mount has `lost+found`.
+    // Check only the replica's own files. The directory may contain others, such as the `lost+found` of a mount.
     let mut left = vec![(root.join(PLACE), FOLDER), (root.join("LOCK"), Access::WRITE_OK)];
     while let Some((path, needed)) = left.pop() {
         if access(&path, needed) == Err(Errno::ACCESS) {
@@ -278,12 +285,12 @@ pub(super) fn find_foreign(root: &Path) -> Option<DataDirError> {
     None
 }
 
-/// That of a folder that is about to be made.
+/// Generates the identity for a new data directory, with a random store id.
 fn new_identity(configured: Option<ReplicaId>) -> Identity {
     Identity { replica: configured.unwrap_or(0), store: StoreId(uuid::Uuid::new_v4().as_u128()) }
 }
 
-/// Makes the folder of an empty replica.
+/// Creates the files of an empty replica under `root`.
 fn create(root: &Path, identity: Identity) -> Result<(), DataDirError> {
     let unfinished = UnfinishedFolder::begin(root, Origin::Nothing, identity)?;
     let database = Database::open(&unfinished.database(), true).map_err(io_error("make the state"))?;
@@ -311,7 +318,7 @@ fn read_store_file(path: &Path) -> Result<Identity, DataDirError> {
 }
 
 impl DataDirError {
-    /// The same, with the folder's path and the cause where the system says only what is wrong.
+    /// Adds the directory's path and the likely cause to an I/O error. Other errors are returned unchanged.
     pub(super) fn at(self, root: &Path) -> Self {
         let Self::Io { what, error } = self else { return self };
         if error.kind() == io::ErrorKind::PermissionDenied
@@ -362,7 +369,7 @@ mod tests {
 
     #[test]
     fn root_leaves_no_files_in_a_folder_that_another_user_uses() {
-        // Only root can give files away.
+        // Only root can change the owner of a file.
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -372,7 +379,7 @@ mod tests {
         let refused =
             || matches!(DataDir::open(temporary.path(), None), Err(DataDirError::OtherUser { owner: 65_534, .. }));
         assert!(refused() && fs::read_dir(temporary.path()).unwrap().next().is_none());
-        // In a container root may use a folder that is another's outside.
+        // In a container, root may use a directory that belongs to another user on the host.
         fs::write(temporary.path().join("LOCK"), "").unwrap();
         drop(DataDir::open(temporary.path(), None).unwrap());
         give("LOCK", 65_534);
@@ -396,11 +403,11 @@ mod tests {
             fs::set_permissions(folder, fs::Permissions::from_mode(0o700)).unwrap();
         }
         let root = temporary.path().to_owned();
-        // Only this thread becomes the other user.
+        // Switch only this thread to the other user.
         let found = std::thread::spawn(move || {
             let nobody = rustix::process::Uid::from_raw(65_534);
             rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
-            // The lock alone can be taken.
+            // Taking the lock succeeds, although the log is inaccessible.
             (DataDir::open(&root, None).map(drop), find_foreign(&root))
         });
         match found.join().unwrap() {
@@ -418,7 +425,7 @@ mod tests {
         let store = made.identity.store;
         let numbered = made.renumber(1_342).unwrap().identity;
         assert_eq!(numbered, Identity { replica: 1_342, store });
-        // The founder's number in the settings does not matter any more.
+        // The founder id in the settings is ignored once the cluster has assigned an id.
         let opened = DataDir::open(temporary.path(), Some(3)).unwrap();
         let log = LogStore::open(&opened.log(), &LogOptions::default()).unwrap();
         assert_eq!((opened.identity, log.identity()), (numbered, numbered));
@@ -470,7 +477,7 @@ mod tests {
     fn a_folder_that_was_never_in_its_place_gets_there_by_no_accident() {
         let temporary = tempfile::tempdir().unwrap();
         let (place, making) = (temporary.path().join("replica"), temporary.path().join("replica.making"));
-        // An earlier recovery has left this.
+        // Simulate a directory left by an earlier recovery.
         fs::create_dir(temporary.path().join("replica.before-recover")).unwrap();
         let store = DataDir::open(temporary.path(), Some(1)).unwrap().identity.store;
         fs::rename(&place, &making).unwrap();

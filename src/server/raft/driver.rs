@@ -1,14 +1,14 @@
-//! The loop that follows openraft: leadership, membership, log time, and the leader's own commands.
+//! The background loop that tracks openraft's leadership and membership, advances log time, and proposes the leader's
+//! own commands.
 //!
-//! On each tick, and at once when openraft's metrics or the applied revision change, it updates what the rest of the
-//! server sees.
+//! It updates the state that the rest of the server sees on each tick, and immediately when openraft's metrics or the
+//! applied revision change. The registry's deadline-driven commands are proposed by the coordinator, not here.
 //!
-//! Invariants
-//! * The accumulator starts only when the first entry of the term is applied here, and only in that term.
-//! * The state's log time is never far behind the accumulator of a leader that can write. The next leader continues
-//!   from the former, and must not refuse clients for having seen the latter.
-//!
-//! Never here: due commands of the registry (the coordinator), liveness.
+//! # Invariants
+//! * Log time starts to accumulate only once the first entry of the term has been applied on this replica, and only for
+//!   that term.
+//! * The state's log time never falls far behind the accumulator of a leader that can write. The next leader continues
+//!   from the state's time, and must not reject clients that have already seen the accumulator's.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,17 +27,17 @@ use super::view::{Leadership, StopReason};
 use crate::raft::propose::LeaderHint;
 use crate::{failpoint, ticks};
 
-/// While a deadline is pending, log time is written this long after the last stamped entry.
+/// While a deadline is pending, the leader writes a tick entry if it has stamped no entry for this long.
 const TICK_ENTRY_AFTER: Duration = Duration::from_secs(1);
-/// Without a pending deadline it is written once the state's log time is so far behind: a third of the age that a
-/// client's log time may have (`REQUEST_TIME_AGE_MAX`).
+/// While no deadline is pending, the leader writes a tick entry once the state's log time lags by this much. This is a
+/// third of the maximum age of the log time in a client's request (`REQUEST_TIME_AGE_MAX`).
 const REGISTER_LAG_MAX: Millis = Millis::secs(10);
-/// The leap of log time that a failpoint adds: more than the hour for which events are kept.
+/// The amount of log time that the `clock.leap` failpoint adds. It exceeds the one hour for which events are kept.
 const LEAP: Duration = Duration::from_secs(3_700);
-/// Time for an own command of the leader to be committed. It tries again.
+/// How long the leader waits for one of its own commands to commit before it tries again.
 const OWN_ENTRY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Follows Raft until the node stops.
+/// Runs the driver loop until the node stops.
 pub(super) async fn run(node: Node) {
     let mut metrics = node.raft().server_metrics();
     let mut applied = node.applied();
@@ -61,8 +61,8 @@ pub(super) async fn run(node: Node) {
     }
     driver.node.clock().end();
     driver.node.inner.leadership.send_replace(Leadership::default());
-    // Unless the replica was asked to stop, openraft has ended by itself: with an error, or by a panic of one of its
-    // tasks.
+    // Unless the replica was asked to stop, openraft has exited on its own, because of an error or a panic in one of
+    // its tasks.
     driver.stop_if_failed();
     driver.node.stop(StopReason::Fatal("openraft has ended".to_owned()));
 }
@@ -70,15 +70,15 @@ pub(super) async fn run(node: Node) {
 struct Driver {
     node: Node,
     membership: StoredMembership,
-    /// Proposes the first commands of the cluster.
+    /// The task that proposes the cluster's first commands.
     bootstrap: Option<JoinHandle<()>>,
-    /// When the leader last proposed a command of its own.
+    /// The time at which the leader last proposed one of its own commands.
     proposed_at: Option<Instant>,
     /// The latest term in which a leader was seen.
     led: Option<u64>,
-    /// How far the log was purged when a snapshot was found to be older.
+    /// The purged log index at the time that the snapshot was last found to be outdated.
     outdated_at: u64,
-    /// How far it was to be purged last.
+    /// The highest log index for which a purge has been requested.
     purge_end: u64,
 }
 
@@ -87,12 +87,12 @@ impl Driver {
         self.node.election().is_some()
     }
 
-    /// Moves the accumulator, and proposes the leader's own commands.
+    /// Advances log time, proposes the leader's own commands, and maintains the log and the snapshot.
     fn tick(&mut self) {
         if let Some(elected) = self.node.election()
             && self.node.clock().leads_in() == Some(elected.term)
         {
-            // A failpoint lets an hour pass.
+            // This failpoint simulates the passing of an hour.
             if failpoint::fails("clock.leap") {
                 self.node.clock().leap(LEAP);
             }
@@ -105,7 +105,7 @@ impl Driver {
         self.stop_if_failed();
     }
 
-    /// Has the log purged as far as it may be.
+    /// Asks openraft to purge the log as far as the purge policy allows.
     fn purge_log(&mut self) {
         let upto = {
             let metrics = self.node.raft().metrics();
@@ -118,17 +118,18 @@ impl Driver {
             let last_log = metrics.last_log_index.unwrap_or(0);
             self.node.inner.purge.last_given_up(covered, last_log, acknowledged, Instant::now())
         };
-        // openraft may wait for a follower that still reads what is to go, and remembers it.
+        // Request each purge only once. openraft remembers the request while it waits for a follower that is still
+        // reading those entries.
         if upto > self.purge_end {
             self.purge_end = upto;
             let raft = self.node.raft().clone();
-            // Where it has ended, the replica does, too.
+            // This fails only if openraft has stopped, in which case the replica stops too.
             tokio::spawn(async move { drop(raft.trigger().purge_log(upto).await) });
         }
     }
 
-    /// Has a snapshot built in place of one that the log no longer follows. openraft may purge beyond the snapshot when it
-    /// starts, and a follower that lacks those entries would be sent the old one again and again.
+    /// Builds a new snapshot if the log has been purged beyond the current one. openraft may do that at startup, and a
+    /// follower that lacks the purged entries would then be sent the old snapshot over and over.
     fn replace_outdated_snapshot(&mut self) {
         let (purged, covered) = {
             let metrics = self.node.raft().metrics();
@@ -141,14 +142,14 @@ impl Driver {
         }
     }
 
-    /// Has a snapshot built in place of the newest.
+    /// Builds a new snapshot to replace the newest one.
     fn replace_snapshot(&self) {
-        // Held until the need is noted: whoever puts another one in its place takes the need back.
+        // Hold the lock until `snapshot_needed` is set, because a task that replaces the snapshot clears that flag.
         let newest = self.node.shared().newest.lock();
         self.build_snapshot(newest.as_ref().is_some_and(SnapshotDir::is_damaged));
     }
 
-    /// Has a snapshot built now; where it is `needed`, also on a low disk.
+    /// Triggers a snapshot build. If `needed` is `true`, the snapshot is built even when disk space is low.
     fn build_snapshot(&self, needed: bool) {
         if needed {
             self.node.shared().snapshot_needed.store(true, Ordering::Relaxed);
@@ -161,7 +162,7 @@ impl Driver {
         });
     }
 
-    /// Stops the replica if openraft has failed, and not only stopped as asked.
+    /// Stops the replica if openraft has failed. A requested shutdown does not count as a failure.
     fn stop_if_failed(&self) {
         let running = self.node.raft().metrics().borrow_watched().running_state.clone();
         if let Err(fatal) = running {
@@ -181,7 +182,8 @@ impl Driver {
             self.membership = (*metrics.membership_config).clone();
             self.node.parties().learn(cluster, self.membership.membership().clone());
         }
-        // Before the joint membership is committed, a crash could lose it and leave no change to finish.
+        // Hit the failpoint only once the joint membership is committed. An earlier crash could lose it and leave no
+        // change to finish.
         if metrics.committed_membership_config.get_joint_config().len() > 1 {
             failpoint::hit("members.joint");
         }
@@ -221,8 +223,8 @@ impl Driver {
         });
     }
 
-    /// Whether log time should be written: a deadline is pending, the state's is far behind, or replicas disagree,
-    /// which only another mark can settle.
+    /// Returns `true` if a tick entry should be written: a deadline is pending, the state's log time lags far behind,
+    /// or the replicas have diverged, which only another digest mark can resolve.
     fn needs_tick(&self) -> bool {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
@@ -232,7 +234,7 @@ impl Driver {
         })
     }
 
-    /// Writes the bootstrap command while the state lacks one, and ticks while the time matters.
+    /// Proposes the bootstrap command if the cluster has no id yet, and otherwise a tick entry if one is needed.
     fn propose_own(&mut self, term: u64) {
         if self.proposed_at.is_some_and(|at| at.elapsed() < TICK_ENTRY_AFTER) {
             return;
@@ -250,7 +252,7 @@ impl Driver {
         tokio::spawn(async move { drop(proposal.await) });
     }
 
-    /// Has the first commands of the cluster proposed, unless that is under way.
+    /// Spawns a task to propose the cluster's first commands, unless one is already running.
     fn bootstrap(&mut self, term: u64) {
         if self.bootstrap.as_ref().is_some_and(|task| !task.is_finished()) {
             return;

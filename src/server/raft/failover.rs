@@ -42,7 +42,7 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// How long a probe may take. This is below the connect timeout, so that a host that drops packets never looks like a failure.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Tracks the leader's append streams to this replica, and what this replica has concluded from their end.
+/// Tracks the leader's append streams to this replica, and whether their closing suggests that the leader has crashed.
 #[derive(Debug, Default)]
 pub(super) struct LeaderLink(watch::Sender<LinkState>);
 
@@ -51,22 +51,22 @@ pub(super) struct LeaderLink(watch::Sender<LinkState>);
 pub(super) struct LinkState {
     /// The highest term of any append stream so far.
     term: u64,
-    /// How many streams of that term are open.
+    /// The number of open append streams from the leader of `term`.
     open_streams: usize,
     /// Increases whenever the leader connects or disconnects, which makes the results of earlier probes obsolete.
     generation: u64,
     verdict: Verdict,
 }
 
-/// What a follower believes about its leader's process.
+/// A follower's assessment of whether its leader's process is still running.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// Nothing suggests that it has crashed.
+    /// Nothing suggests that the leader has crashed.
     #[default]
     Trusted,
-    /// Its append streams have closed, and it has not responded to a probe since.
+    /// The leader's append streams have closed, and it has not responded to a probe since.
     Suspected,
-    /// Its peer port fails, too. `last_log` is the end of this replica's log.
+    /// Probes of the leader's peer port have failed too. `last_log` is the end of this replica's log.
     Lost { last_log: Option<LogId> },
 }
 

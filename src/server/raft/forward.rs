@@ -1,7 +1,5 @@
-//! Calls to other replicas beside proposals: the leader's revision for a read, relayed heartbeats, and every member's status.
-//! Each goes one hop, never more.
-//!
-//! Never here: openraft's messages (`net::client`).
+//! Calls to other replicas, other than proposals: fetching the leader's revision for a read, relaying heartbeats, and
+//! querying the status of members. No call is forwarded more than one hop.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,12 +20,14 @@ use super::types::Member;
 use super::view::ReadError;
 use crate::raft_runtime::run_blocking;
 
-/// A replica that does not say how it stands within this time counts as unreachable.
+/// The timeout for a status request. A replica that takes longer is considered unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Asks the leader, which may be this replica, for a revision to read at. Where another takes its place meanwhile, that one
-    /// is asked: a host that has fallen silent answers nothing, and under accounts renewals wait for this answer.
+    /// Asks the leader, which may be this replica, for the revision at which a linearizable read can be served.
+    ///
+    /// If the leader changes during the call, the new leader is asked. An unreachable host never responds, and lease
+    /// renewals wait for this result when accounts are required.
     pub(super) async fn ask_leader(&self, patience: Duration) -> ReadConfirmation {
         let deadline = Instant::now() + patience;
         let no_leader = || ReadError::NoLeader { hint: self.hint() };
@@ -57,10 +57,10 @@ impl Node {
         }
     }
 
-    /// Tells the leader what this replica heard from agents and which calls it holds open.
+    /// Relays to the leader the agent heartbeats that this replica received and the waiting calls that it holds open.
     ///
     /// # Errors
-    /// [`ReadError`] where no leader took it.
+    /// Returns [`ReadError`] if no leader accepted the request.
     pub async fn relay(
         &self,
         beats: Vec<peer::RelayedBeat>,
@@ -84,12 +84,12 @@ impl Node {
         }
     }
 
-    /// Takes what `from` relays, if this replica leads.
+    /// Handles a request relayed by the replica `from`. Fails unless this replica is a leader with a quorum.
     pub(super) fn relayed(&self, from: ReplicaId, request: peer::RelayRequest) -> Result<peer::RelayResponse, Status> {
         let Some(term) = self.inner.clock.leads_in().filter(|_| self.inner.clock.has_quorum()) else {
             return Err(Status::unavailable("this replica is not a leader in contact with a majority"));
         };
-        // It looks through all sessions at times.
+        // This may block, because it occasionally scans all sessions.
         let taken = run_blocking(|| self.inner.relay.relayed(from, term, request));
         let mut response =
             taken.ok_or_else(|| Status::unavailable("this replica has just become the leader and is not ready yet"))?;
@@ -100,7 +100,7 @@ impl Node {
         Ok(response)
     }
 
-    /// How every member stands, this replica included.
+    /// Returns the status of every member, including this replica.
     pub async fn cluster(&self) -> Vec<(ReplicaId, Member, Result<peer::StatusResponse, String>)> {
         let members = self.inner.parties.members();
         let all = join_all(members.into_iter().map(|(id, member)| async move {
@@ -118,7 +118,8 @@ impl Node {
         self.inner.wall_clocks.settle(&voters, wall_ms(), Instant::now());
     }
 
-    /// Whether the other voters could go on without this one: a majority of all answers, and none of it has been `stalled` for long.
+    /// Returns `true` if the cluster can continue without this replica: the other voters that respond and have been
+    /// stalled for less than `stalled` form a majority of all voters.
     pub(crate) async fn is_dispensable(&self, stalled: Duration) -> bool {
         let voters = self.voters();
         let others = voters.iter().filter(|id| **id != self.replica_id());
@@ -134,12 +135,12 @@ impl Node {
         let answer = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
         let status = answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
         self.inner.wall_clocks.note(id, status.wall_unix_ms, asked, Instant::now());
-        // Not only once the slowest has answered.
+        // Update the clock comparison now, without waiting for the slowest member to respond.
         self.settle_clocks();
         Ok(status)
     }
 
-    /// How this replica stands, as its peers hear it.
+    /// Returns the status that this replica reports to its peers.
     pub(super) fn own_status(&self) -> peer::StatusResponse {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let (applied, digest) = run_blocking(|| self.inner.shared.standing());

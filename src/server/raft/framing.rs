@@ -1,20 +1,18 @@
-//! A look through RocksDB's log files before RocksDB reads them.
+//! Scans RocksDB's log files for a kind of corruption that would make RocksDB hang.
 //!
-//! RocksDB 11.8.1 never returns from opening a database if a record of its write-ahead log or manifest carries one of the
-//! types that only recycled log files have (`Reader::ReadPhysicalRecord` answers "bad record" without going on, and
-//! `ReadRecord` asks again, for ever). A single flipped bit makes such a type of an ordinary one. We never recycle log
-//! files, so such a record is damage, and a replica must say so and stop instead of hanging. Both of its databases are
-//! looked at, and each checkpoint of the state.
+//! RocksDB 11.8.1 never finishes opening a database if a record in its write-ahead log or manifest has one of the types
+//! reserved for recycled log files. `Reader::ReadPhysicalRecord` returns "bad record" without advancing, and
+//! `ReadRecord` retries forever. A single flipped bit can turn an ordinary type into such a type. Remuda never recycles
+//! log files, so such a record is always corrupt, and the replica must report it and stop instead of hanging. Both of a
+//! replica's databases are scanned, as is each checkpoint of the state.
 //!
 //! ```text
 //! file    blocks of 32 KiB, each: record · record · … · less than 7 bytes of padding
 //! record  crc32c u32 · length u16 · type u8 · data
 //! ```
 //!
-//! The walk from header to header is RocksDB's, with its rule that a length that leaves the block, an all-zero header, or a wrong
-//! checksum ends the block.
-//!
-//! Never here: any other judgement. A torn tail is no damage.
+//! The scan follows RocksDB's rules: a length that exceeds the block, an all-zero header or a wrong checksum ends the
+//! block. No other problem is reported here, and a torn tail is not considered corruption.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -24,14 +22,14 @@ use std::path::{Path, PathBuf};
 const BLOCK: usize = 32 << 10;
 const HEADER: usize = 7;
 
-/// A record that hangs RocksDB.
+/// A corrupt log record that would make RocksDB hang.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HangingRecord {
-    /// The database's file.
+    /// The database file that contains the record.
     pub file: PathBuf,
-    /// Where the record begins.
+    /// The byte offset of the record in the file.
     pub offset: u64,
-    /// Its type, by RocksDB's numbers.
+    /// The record type, as numbered by RocksDB.
     pub kind: u8,
 }
 
@@ -42,7 +40,8 @@ impl fmt::Display for HangingRecord {
     }
 }
 
-/// Looks through all log files of the database in `folder`; returns the first record that RocksDB would not survive.
+/// Scans all log and manifest files of the database in `directory`, and returns the first record that would make
+/// RocksDB hang.
 pub(super) fn find_hanging(folder: &Path) -> io::Result<Option<HangingRecord>> {
     let mut files = Vec::new();
     for item in fs::read_dir(folder)? {
@@ -96,13 +95,13 @@ fn scan_block(block: &[u8]) -> Option<(usize, u8)> {
     None
 }
 
-/// As RocksDB writes it, so that a sum over bytes with a sum in them is no trivial one.
+/// Computes RocksDB's masked CRC32C. The mask keeps the checksum meaningful for data that itself contains checksums.
 fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
-/// Full, first, middle and last fragments of recycled files, their timestamp sizes, and what they say of their
-/// predecessor (RocksDB's `log_format.h`).
+/// Returns `true` for the record types that only recycled log files use: full, first, middle and last fragments,
+/// timestamp sizes, and predecessor information. See RocksDB's `log_format.h`.
 fn is_recycled(kind: u8) -> bool {
     matches!(kind, 5..=8 | 11 | 131)
 }

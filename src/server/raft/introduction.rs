@@ -1,9 +1,8 @@
-//! How replicas get to know each other: what one says of itself, and how it asks the others.
+//! Peer discovery: how a replica describes itself, and how it asks other replicas to identify themselves.
 //!
-//! `Identify` is the only call between replicas that needs no membership. It is answered before Raft runs, so that a
-//! replica can find its cluster, the other founders, or another process with its own identity.
-//!
-//! Never here: what follows from the answers (`bootstrap`, `net::addresses`).
+//! `Identify` is the only call between replicas that does not require membership. It is served before Raft starts, so
+//! that a replica can find its cluster, the other founders, or another process with the same identity. `bootstrap` and
+//! `net::addresses` act on the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,33 +15,34 @@ use remuda_wire::raft::v1 as peer;
 use super::net::channel::{Channels, Purpose};
 use super::types::{Identity, Member, ReplicaId};
 
-/// A replica that takes longer counts as silent.
+/// The timeout for an `Identify` call. A replica that takes longer is considered unreachable.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// How a replica introduces itself to the others.
+/// The information that a replica gives other replicas about itself.
 #[derive(Debug, Clone)]
 pub struct Introduction {
-    /// Its number and store.
+    /// The replica's id and store id.
     pub identity: Identity,
-    /// The cluster that its state was of when it started, or the one that it waits for; empty if there is none.
+    /// The id of the cluster that the replica belonged to at startup or is waiting to join. Empty if there is none.
     pub cluster: String,
-    /// Its log and vote are known to have been empty when it started.
+    /// Whether the replica is known to have had no log entries and no vote at startup.
     pub empty: bool,
-    /// A cluster went on without it, and it had not voted again when it started.
+    /// Whether, at startup, the replica had been removed from a cluster and had not become a voter again.
     pub removed: bool,
-    /// Where other replicas reach it.
+    /// The address at which other replicas reach this replica.
     pub peer: String,
-    /// Where clients reach it.
+    /// The address at which clients reach this replica.
     pub client: String,
-    /// Drawn at the start of the process.
+    /// A random id that identifies this process.
     pub process: u64,
-    /// Its settings name no other replica: with an empty disk it would found a cluster of its own.
+    /// Whether the settings list no other replica, so that this replica would create its own cluster if its disk were
+    /// empty.
     pub founds_alone: bool,
 }
 
 impl Introduction {
-    /// The answer to `Identify`, with the cluster and the members that are known by now, and the caller's standing where
-    /// this replica leads.
+    /// Builds the response to `Identify` from the currently known cluster id and members. `standing` is the caller's
+    /// membership status, which only the leader provides.
     pub fn answer(
         &self,
         cluster: String,
@@ -71,13 +71,13 @@ impl Introduction {
     }
 }
 
-/// What the replicas say who were asked, by the endpoint at which they were.
+/// The results of `Identify` calls, keyed by the endpoint that was called.
 pub type Answers = BTreeMap<String, Result<peer::IdentifyResponse, String>>;
 
-/// Asks the replica at `endpoint` who it is. The question says who asks, and where that one is.
+/// Calls `Identify` on the replica at `endpoint`. The request includes this replica's identity and address.
 ///
 /// # Errors
-/// Where there is no answer in time.
+/// Fails if the call fails or times out.
 pub async fn ask(me: &Introduction, endpoint: &str, channels: &Channels) -> Result<peer::IdentifyResponse, String> {
     let mut client = channels.client(endpoint, Purpose::Node).map_err(|error| error.to_string())?;
     let (replica_id, store_id) = (me.identity.replica, me.identity.store.to_string());
@@ -87,8 +87,8 @@ pub async fn ask(me: &Introduction, endpoint: &str, channels: &Channels) -> Resu
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }
 
-/// Asks the replicas at `endpoints` within [`ANSWER_TIMEOUT`], and wherever their answers say that they and other members
-/// are.
+/// Calls `Identify` on `endpoints`, and on every further peer endpoint that the responses mention. All calls share one
+/// [`ANSWER_TIMEOUT`].
 pub async fn ask_around(
     me: &Introduction,
     endpoints: impl IntoIterator<Item = String>,

@@ -1,15 +1,13 @@
-//! A file that is written from front to back in whole blocks, past the system's page cache where the file system allows that.
+//! A fixed-length file that is written sequentially in whole blocks, with direct I/O if the file system supports it.
 //!
-//! A write that goes straight to the disk leaves its sync little to do: both take a fifth less time than with the page cache
-//! between, and half as much of a processor's. The file keeps its length.
+//! A direct write leaves little for the following sync to do. Together they take a fifth less time and half as much CPU
+//! as they do through the page cache.
 //!
-//! Debug builds, which the chaos harness runs, write through the page cache all the same: its power cuts take only what is there, and
-//! so they show a sync that was left out.
+//! Debug builds, which the chaos harness runs, use the page cache anyway. The harness simulates a power failure by
+//! dropping unsynced cached data, which is how it detects a missing sync.
 //!
-//! Invariants
-//! * What was written before in the block that a write begins in is written again with it, as it was.
-//!
-//! Never here: what the bytes mean.
+//! # Invariants
+//! * When a write starts in the middle of a block, the block's earlier content is rewritten unchanged.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,22 +16,22 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The largest unit that disks ask for.
+/// The alignment for direct I/O, in bytes. It is the largest that disks require.
 pub(super) const BLOCK: usize = 4096;
 
-/// The open file.
+/// A file that is written sequentially in aligned blocks.
 #[derive(Debug)]
 pub(super) struct BlockFile {
     file: File,
-    /// Where the block begins that the next write goes into.
+    /// The file offset of the block in which the next write starts.
     at: u64,
-    /// So much of it is written already.
+    /// The number of bytes already written to the current block.
     written: usize,
     memory: AlignedMemory,
 }
 
 impl BlockFile {
-    /// Opens a file of at least one block. The next write goes to its beginning.
+    /// Opens an existing file that is at least one block long. The next write goes to offset 0.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         Self::open_with(path, if cfg!(debug_assertions) { OFlags::empty() } else { OFlags::DIRECT })
     }
@@ -42,19 +40,20 @@ impl BlockFile {
         let mut memory = AlignedMemory::new(BLOCK);
         let flags = flags.bits().cast_signed();
         let direct = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
-        // Some file systems refuse such a file, and others what is done with it.
+        // Some file systems reject `O_DIRECT` when the file is opened, and others only when it is used, so try a read
+        // too.
         let direct = direct.and_then(|file| file.read_exact_at(&mut memory.bytes()[..BLOCK], 0).map(|()| file));
         let file = direct.or_else(|_| OpenOptions::new().read(true).write(true).open(path))?;
         Ok(Self { file, at: 0, written: 0, memory })
     }
 
-    /// The next write goes to `at`, where a block begins.
+    /// Moves the write position to `offset`, which must be a block boundary.
     pub(super) fn go_to(&mut self, at: u64) {
         debug_assert!(at.is_multiple_of(BLOCK as u64));
         (self.at, self.written) = (at, 0);
     }
 
-    /// Writes these parts behind what was written last. The rest of their last block becomes zeros.
+    /// Writes `parts` at the current position, and fills the rest of the last block with zeros.
     pub(super) fn write(&mut self, parts: &[&[u8]]) -> io::Result<()> {
         let end = self.written + parts.iter().map(|part| part.len()).sum::<usize>();
         let blocks = end.next_multiple_of(BLOCK);
@@ -74,13 +73,13 @@ impl BlockFile {
         Ok(())
     }
 
-    /// What was written is on the disk after this.
+    /// Syncs all written data to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 }
 
-/// Memory that begins where a block of a disk may.
+/// A buffer whose start is aligned to the block size, as direct I/O requires.
 #[derive(Debug)]
 struct AlignedMemory {
     memory: Vec<u8>,
@@ -97,7 +96,7 @@ impl AlignedMemory {
         &mut self.memory[self.begin..]
     }
 
-    /// Makes room for so many bytes. The first block stays as it is.
+    /// Grows the buffer to at least `length` bytes, preserving the content of its first block.
     fn grow(&mut self, length: usize) {
         if self.bytes().len() < length {
             let mut larger = Self::new(length);
@@ -115,7 +114,7 @@ mod tests {
 
     #[test]
     fn writes_follow_each_other_and_the_rest_of_a_block_is_zeros() {
-        // In memory there may be no way past the page cache; on the disk there is.
+        // Test both tmpfs, which may not support direct I/O, and a real disk.
         for folder in [tempfile::tempdir_in("/dev/shm"), tempfile::tempdir()] {
             let folder = folder.unwrap();
             let path = folder.path().join("file");

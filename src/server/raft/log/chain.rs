@@ -1,23 +1,22 @@
-//! The chain of groups: what ties every entry on disk to the head row.
+//! The hash chain that links every log entry on disk to the head row.
 //!
-//! All entries written in one batch form a group, one row. A group's chain value hashes the value before it and the
-//! group's bytes, and the head row holds the last value. So a walk from the anchor over the rows that arrives at the head's
-//! value has seen every entry that was written, in order, unchanged; a row that was lost, came back or was changed makes
-//! the walk end elsewhere.
+//! The entries written in one batch form a *group*, which is stored as one row. A group's chain value is the hash of
+//! the previous value and the group's bytes, and the head row holds the last value. If hashing the rows from the anchor
+//! onward gives the head's value, every entry is present, in order and unchanged. A row that was lost, resurrected or
+//! modified gives a different value.
 //!
 //! ```text
 //! anchor ──> g@5 ──> g@9 ──> g@10 ──> head.chain          truncate: the last kept group is rewritten, the rest dropped
 //!   └ moved up by purge                                   purge past the end: a new anchor, no group
 //! ```
 //!
-//! [`Chain`] is the writer's picture of these rows; [`Draft`] gathers the changes of one queue drain in one write batch.
+//! [`Chain`] is the writer's in-memory index of these rows. [`Draft`] collects the changes from one drain of the queue
+//! into one write batch.
 //!
-//! Invariants
-//! * Groups are contiguous, and the first of them holds or follows the last purged index (a log that was never purged may
-//!   begin anywhere).
-//! * Every batch holds the head row with the next number: a batch that is lost leaves a lower number behind.
-//!
-//! Never here: when to sync, who waits for it.
+//! # Invariants
+//! * Groups are contiguous, and the first group contains or directly follows the last purged index. A log that was
+//!   never purged may begin at any index.
+//! * Every batch writes the head row with the next batch number, so a lost batch shows up as a lower number.
 
 use std::collections::VecDeque;
 
@@ -29,15 +28,15 @@ use super::row;
 use super::row::Head;
 use crate::raft::types::{Entry, LogId};
 
-/// Bytes of a group row before its entries: format and chain value.
+/// The size of a group row's header, which holds the format version and the chain value.
 const GROUP_HEADER: usize = 1 + 16;
 
-/// A link of the chain: the first 128 bits of a BLAKE3 hash. Against accidents, not against forgers.
+/// A value in the hash chain: the first 128 bits of a BLAKE3 hash. It detects accidental corruption, not tampering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ChainValue(pub(super) u128);
 
 impl ChainValue {
-    /// The value after a group with these bytes.
+    /// Returns the chain value that follows this one for a group with the given bytes.
     pub(super) fn then(self, bytes: &[u8]) -> ChainValue {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0.to_le_bytes());
@@ -48,27 +47,27 @@ impl ChainValue {
     }
 }
 
-/// Where the chain begins.
+/// The starting point of the hash chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Anchor {
-    /// Rows below this index are no part of the log.
+    /// The index of the first group. Rows below this index are not part of the log.
     pub(super) first: u64,
-    /// The value before the first group.
+    /// The chain value before the first group.
     pub(super) chain: ChainValue,
 }
 
-/// One group row as the chain remembers it.
+/// The index range and chain value of one group row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Group {
-    /// Index of its first entry, and its key.
+    /// The index of the group's first entry, which is also the key of its row.
     pub(super) first: u64,
-    /// Index of its last entry.
+    /// The index of the group's last entry.
     pub(super) last: u64,
-    /// The chain value after it.
+    /// The chain value after this group.
     pub(super) chain: ChainValue,
 }
 
-/// Encoded entries, and where each begins.
+/// A buffer of encoded log entries, with the offset of each one.
 #[derive(Debug, Default)]
 pub(super) struct Encoded {
     bytes: Vec<u8>,
@@ -76,19 +75,19 @@ pub(super) struct Encoded {
 }
 
 impl Encoded {
-    /// Encodes `entry` behind the others.
+    /// Encodes `entry` and appends it to the buffer.
     pub(super) fn push(&mut self, entry: &Entry) {
         self.entries.push((entry.log_id, self.bytes.len()));
         self.bytes.reserve(entry_size(entry));
         put_entry(&mut self.bytes, entry);
     }
 
-    /// Number of entries.
+    /// Returns the number of entries.
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Number of bytes.
+    /// Returns the total size of the encoded entries in bytes.
     pub(super) fn size(&self) -> usize {
         self.bytes.len()
     }
@@ -97,7 +96,7 @@ impl Encoded {
         self.entries.first().map(|(id, _)| id.index)
     }
 
-    /// Id of the last entry.
+    /// Returns the id of the last entry, or `None` if the buffer is empty.
     pub(super) fn last(&self) -> Option<&LogId> {
         self.entries.last().map(|(id, _)| id)
     }
@@ -108,7 +107,7 @@ impl Encoded {
         self.entries.extend(other.entries.into_iter().map(|(id, at)| (id, at + shift)));
     }
 
-    /// Drops the entries from index `from` on.
+    /// Drops all entries whose index is `from` or higher.
     fn truncate(&mut self, from: u64) {
         let keep = self.entries.partition_point(|(id, _)| id.index < from);
         if let Some((_, at)) = self.entries.get(keep) {
@@ -127,7 +126,7 @@ impl Encoded {
     }
 }
 
-/// The value of a group row.
+/// Encodes a group row from its chain value and its encoded entries.
 pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(GROUP_HEADER + entries.len());
     row.push(row::FORMAT);
@@ -136,7 +135,7 @@ pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
     row
 }
 
-/// Splits the value of a group row into the chain value after it and its entries' bytes.
+/// Splits a group row into its chain value and its encoded entries.
 pub(super) fn open_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
     let format = super::encoding::take_u8(&mut row, "a group's format")?;
     if format != row::FORMAT {
@@ -145,16 +144,16 @@ pub(super) fn open_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeEr
     Ok((ChainValue(super::encoding::take_u128(&mut row, "a group's chain value")?), row))
 }
 
-/// The rows of the log as the last written batch left them.
+/// An in-memory index of the log's rows, as of the last written batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The head row.
     pub(super) head: Head,
-    /// The groups from the anchor on.
+    /// The groups in log order, starting at the anchor.
     pub(super) groups: VecDeque<Group>,
 }
 
-/// The changes of one queue drain, on their way into one write batch.
+/// Collects the log changes from one drain of the queue into a RocksDB write batch.
 pub(super) struct Draft<'a> {
     chain: &'a mut Chain,
     db: &'a DB,
@@ -163,23 +162,23 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    /// An empty draft on top of `chain`, which follows the draft's changes at once: a draft must be written.
+    /// Creates an empty draft. Changes are applied to `chain` immediately, so the resulting batch must be written.
     pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> Draft<'a> {
         Draft { chain, db, batch: WriteBatch::default(), pending: Encoded::default() }
     }
 
-    /// Writes a small row.
+    /// Adds a metadata row to the batch.
     pub(super) fn put(&mut self, key: &[u8], row: &[u8]) {
         self.batch.put(key, row);
     }
 
-    /// Writes the vote row, and its checksum into the head.
+    /// Adds the vote row to the batch, and records its checksum in the head.
     pub(super) fn put_vote(&mut self, row: &[u8]) {
         self.batch.put(row::VOTE, row);
         self.chain.head.vote_sum = row::vote_sum(row);
     }
 
-    /// Adds entries behind the last one.
+    /// Appends `entries` to the end of the log.
     pub(super) fn append(&mut self, entries: Encoded) {
         let Some(first) = entries.first() else { return };
         let last = self.pending.last().map(|id| id.index).or_else(|| self.chain.groups.back().map(|group| group.last));
@@ -187,10 +186,10 @@ impl<'a> Draft<'a> {
         self.pending.append(entries);
     }
 
-    /// Drops all entries after `last`, which is the id of the last entry that stays or of the last purged one.
+    /// Drops all entries after `last`, which is the id of the last entry to keep or of the last purged entry.
     ///
     /// # Errors
-    /// RocksDB's, or that of a row that no longer decodes, while the group that straddles `last` is read.
+    /// Fails if the group that straddles `last` cannot be read or decoded.
     pub(super) fn truncate(&mut self, last: Option<LogId>) -> Result<(), TruncateError> {
         let from = last.map_or(0, |id| id.index + 1);
         self.pending.truncate(from);
@@ -213,7 +212,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// The bytes of the entries of `group` below index `from`.
+    /// Returns the encoded entries of `group` whose index is below `from`.
     fn kept_bytes(&self, group: Group, from: u64) -> Result<Bytes, TruncateError> {
         let row = self.db.get(row::group_key(group.first))?.ok_or(TruncateError::Missing(group.first))?;
         let (_, entries) = open_group(Bytes::from(row))?;
@@ -224,7 +223,7 @@ impl<'a> Draft<'a> {
         Ok(entries.slice(..entries.len() - rest.remaining()))
     }
 
-    /// Drops all entries up to and including `upto`, which may lie behind the last entry.
+    /// Drops all entries up to and including `upto`, which may be beyond the end of the log.
     pub(super) fn purge(&mut self, upto: LogId) {
         let mut anchor = self.chain.head.anchor;
         while let Some(group) = self.chain.groups.front().filter(|group| group.last <= upto.index) {
@@ -245,7 +244,7 @@ impl<'a> Draft<'a> {
         self.chain.head.purged = Some(upto);
     }
 
-    /// The batch with everything, the group of the appended entries and the head last.
+    /// Adds the appended entries as one group, then the head row, and returns the finished batch.
     pub(super) fn finish(mut self) -> WriteBatch {
         if let (Some(first), Some(last)) = (self.pending.first(), self.pending.last().copied()) {
             let chain = self.last_chain().then(&self.pending.bytes);
@@ -264,7 +263,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Why a truncation could not read the group that it must cut.
+/// An error from reading the group that a truncation has to split.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TruncateError {
     #[error(transparent)]

@@ -1,19 +1,17 @@
-//! Where the writer's batches go: into the journal, which is synced, and then into RocksDB.
+//! Writes the log's batches to the journal, which is synced, and later to RocksDB.
 //!
 //! ```text
-//! write ──> journal ──> sync ──> acknowledged ──> gathered ──> RocksDB
+//! write ──> journal ──> sync ──> acknowledged ──> buffered ──> RocksDB
 //!    └── too large for the journal ──> RocksDB, synced ──> acknowledged
 //! ```
 //!
-//! RocksDB gets what has gathered within a moment as one batch, which takes far less than a write for each.
+//! Batches are buffered briefly and written to RocksDB together, which is much cheaper than one write for each.
 //!
-//! Invariants
-//! * A batch is in the journal, or synced by RocksDB, before anything later is.
-//! * RocksDB gets all batches in their order, and none that a power cut could take from the journal: what it has on the disk may
-//!   have holes then, which the journal fills.
-//! * A half of the journal is written over only after RocksDB has synced what it held.
-//!
-//! Never here: what to do about an error.
+//! # Invariants
+//! * A batch is in the journal, or synced by RocksDB, before any later batch is.
+//! * RocksDB receives all batches in order, and only once they are durable in the journal. After a power failure
+//!   RocksDB may have gaps, which the journal fills.
+//! * A half of the journal is overwritten only after RocksDB has synced the batches that it held.
 
 use std::io;
 use std::sync::Arc;
@@ -27,35 +25,36 @@ use super::journal::Journal;
 use crate::failpoint;
 
 mod limits {
-    /// Bytes that may gather: few beside what stays in memory anyway.
+    /// The number of buffered bytes at which batches are flushed to RocksDB without further delay. It is small compared
+    /// with the entries that are cached in memory anyway.
     pub(super) const GATHER_BYTES: usize = 256 << 10;
 }
 
-/// Before the records of a batch, RocksDB has its sequence number, and the count of the records as a u32.
+/// The size of the header of a RocksDB write batch, which holds a sequence number and then the record count as a `u32`.
 const RECORDS: usize = 12;
 
-/// Both places. Batches come in the order of their numbers.
+/// The log's two storage layers, the journal and RocksDB. Batches must be written in the order of their numbers.
 pub(super) struct Disk {
     db: Arc<DB>,
-    /// None where there was no room for one.
+    /// The journal, or `None` if there was not enough disk space to create it.
     journal: Option<Journal>,
-    /// So long batches gather.
+    /// How long batches are buffered before they are written to RocksDB.
     gathers_for: Duration,
-    /// What is in the journal, and RocksDB is yet to get: one batch in RocksDB's format.
+    /// The batches that are in the journal but not yet in RocksDB, merged into one RocksDB write batch.
     gathered: Vec<u8>,
-    /// When it is to get that.
+    /// The time at which the buffered batches should be written to RocksDB.
     due: Option<Instant>,
-    /// Whether some of it was not to be synced.
+    /// Whether any buffered batch was written to the journal without a sync.
     is_loose: bool,
-    /// Has RocksDB sync the batches of the half that was left last.
+    /// The thread that syncs RocksDB's copy of the batches in the previous half of the journal.
     syncing: Option<JoinHandle<io::Result<()>>>,
 }
 
-/// Where a batch is.
+/// The location to which a batch was written.
 pub(super) enum Written {
-    /// In the journal. It is to be gathered once it is acknowledged.
+    /// The batch is in the journal. It must be buffered for RocksDB after it has been acknowledged.
     Journal(WriteBatch),
-    /// In RocksDB, and only there: it must be synced, whether or not anybody waits for that.
+    /// The batch went directly to RocksDB. It must be synced, even if no caller is waiting for that.
     Rows,
 }
 
@@ -64,7 +63,7 @@ impl Disk {
         Self { db, journal, gathers_for, gathered: Vec::new(), due: None, is_loose: false, syncing: None }
     }
 
-    /// Writes a batch.
+    /// Writes a batch to the journal, or directly to RocksDB if the journal cannot hold it.
     pub(super) fn write(&mut self, number: u64, batch: WriteBatch) -> io::Result<Written> {
         let has_room = self.journal.as_ref().is_some_and(|journal| journal.has_room(batch.data()));
         if !has_room {
@@ -83,7 +82,7 @@ impl Disk {
             let db = Arc::clone(&self.db);
             match thread::Builder::new().name("log-rows".to_owned()).spawn(move || sync(&db)) {
                 Ok(syncing) => self.syncing = Some(syncing),
-                // The system has no more threads.
+                // No thread could be spawned, so sync on this one.
                 Err(_) => sync(&self.db)?,
             }
         }
@@ -91,7 +90,7 @@ impl Disk {
         Ok(Written::Journal(batch))
     }
 
-    /// Syncs this batch and all before it.
+    /// Syncs the written batch and all earlier batches to disk.
     pub(super) fn sync(&self, written: &Written) -> io::Result<()> {
         match (written, &self.journal) {
             (Written::Journal(_), Some(journal)) => journal.sync(),
@@ -99,7 +98,7 @@ impl Disk {
         }
     }
 
-    /// Keeps a batch for RocksDB. `is_loose`: nobody had to wait for its sync.
+    /// Buffers a batch for RocksDB. `has_unsynced` is `true` if the journal was not synced after the batch was written.
     pub(super) fn gather(&mut self, batch: &WriteBatch, is_loose: bool) {
         self.is_loose |= is_loose;
         let data = batch.data();
@@ -116,12 +115,12 @@ impl Disk {
         }
     }
 
-    /// When RocksDB is to get what has gathered.
+    /// Returns the time at which the buffered batches should be written to RocksDB, or `None` if there are none.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// Gives RocksDB what has gathered.
+    /// Writes the buffered batches to RocksDB, syncing the journal first if necessary.
     pub(super) fn hand_over(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.is_loose)
             && let Some(journal) = &self.journal
@@ -135,7 +134,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Has RocksDB sync everything, and empties the journal.
+    /// Writes and syncs all batches in RocksDB, then clears the journal.
     pub(super) fn close(&mut self) -> io::Result<()> {
         self.hand_over()?;
         wait(self.syncing.take())?;

@@ -1,8 +1,8 @@
-//! The bytes of a log entry, a log id, a vote and a membership, as they stand on disk.
+//! The on-disk encoding of log entries, log ids, votes and memberships.
 //!
-//! The format is ours and versioned by the row that holds it: openraft's serde derives may change with any release, the
-//! bytes written yesterday may not. Numbers are little-endian and of fixed width, so that every field can be found with a
-//! hex dump; what varies in length is preceded by its length.
+//! Remuda defines its own format because openraft's serde derives may change in any release, while stored data must
+//! stay readable. The enclosing row provides the version and the checksum. Numbers are little-endian and of fixed
+//! width, so every field can be found in a hex dump. Variable-length fields are prefixed with their length.
 //!
 //! ```text
 //! entry        term u64 · index u64 · kind u8 (0 blank, 1 frame, 2 membership) · length u32 · body
@@ -12,11 +12,9 @@
 //! text         length u16 · UTF-8
 //! ```
 //!
-//! Invariants
-//! * What is decoded and encoded again gives the same bytes.
-//! * A decoder never panics and never allocates more than its input is long, whatever the input.
-//!
-//! Never here: checksums and versions (rows have them), IO.
+//! # Invariants
+//! * Decoding a value and encoding it again gives the same bytes.
+//! * A decoder never panics and never allocates more than the length of its input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,10 +27,10 @@ const BLANK: u8 = 0;
 const FRAME: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Bytes before an entry's body.
+/// The size of the header that precedes an entry's body.
 const ENTRY_HEADER: usize = 8 + 8 + 1 + 4;
 
-/// Why bytes are not what they should be.
+/// An error from decoding stored log data.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The input ends inside the named field.
@@ -41,23 +39,24 @@ pub enum DecodeError {
     /// The named field holds a value that no writer of this version writes.
     #[error("{what} {value} is unknown")]
     Unknown {
-        /// The field.
+        /// The name of the field.
         what: &'static str,
-        /// Its value.
+        /// The unrecognized value.
         value: u64,
     },
-    /// A text is not UTF-8.
+    /// The named string field is not valid UTF-8.
     #[error("{0} is not UTF-8")]
     NotText(&'static str),
-    /// openraft does not accept the membership.
+    /// openraft rejected the decoded membership.
     #[error("membership: {0}")]
     Membership(String),
-    /// Bytes are left over.
+    /// The input has this many unexpected bytes at its end.
     #[error("{0} bytes are left over")]
     Trailing(usize),
 }
 
-/// Length of `entry` when encoded; what byte limits count. Memberships, which are rare, are estimated.
+/// Returns the encoded size of `entry`, for use in size limits. The size of a membership entry, which is rare, is only
+/// an estimate.
 pub fn entry_size(entry: &Entry) -> usize {
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
@@ -89,10 +88,10 @@ fn put_body(out: &mut Vec<u8>, kind: u8, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// Takes one entry off the front of `input`. A frame's bytes share `input`'s memory.
+/// Decodes one entry from the front of `input`. A frame's payload shares memory with `input`.
 ///
 /// # Errors
-/// [`DecodeError`] if the front of `input` is not a whole entry; `input` is then left somewhere inside it.
+/// Returns [`DecodeError`] if `input` does not start with a complete entry. `input` may have been partly consumed.
 pub fn take_entry(input: &mut Bytes) -> Result<Entry, DecodeError> {
     let id = log_id(take_u64(input, "an entry's term")?, take_u64(input, "an entry's index")?);
     let kind = take_u8(input, "an entry's kind")?;
@@ -131,10 +130,10 @@ pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     }
 }
 
-/// Takes a membership off the front of `input`.
+/// Decodes a membership from the front of `input`.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are no membership that openraft accepts.
+/// Returns [`DecodeError`] if the bytes are malformed or openraft rejects the membership.
 pub fn take_membership(input: &mut Bytes) -> Result<Membership, DecodeError> {
     let mut configs = Vec::new();
     for _ in 0..take_u16(input, "the number of voter sets")? {
@@ -167,10 +166,10 @@ pub fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     }
 }
 
-/// Takes an optional log id off the front of `input`.
+/// Decodes an optional log id from the front of `input`.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none.
+/// Returns [`DecodeError`] if the bytes are malformed.
 pub fn take_log_id(input: &mut Bytes) -> Result<Option<LogId>, DecodeError> {
     match take_u8(input, "a log id's presence")? {
         0 => Ok(None),
@@ -186,10 +185,10 @@ pub fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
     out.push(u8::from(vote.committed));
 }
 
-/// Takes a vote off the front of `input`.
+/// Decodes a vote from the front of `input`.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none.
+/// Returns [`DecodeError`] if the bytes are malformed.
 pub fn take_vote(input: &mut Bytes) -> Result<Vote, DecodeError> {
     let (term, node) = (take_u64(input, "a vote's term")?, take_u64(input, "a vote's node")?);
     match take_u8(input, "a vote's committed mark")? {
@@ -199,7 +198,8 @@ pub fn take_vote(input: &mut Bytes) -> Result<Vote, DecodeError> {
     }
 }
 
-/// Appends `text` with its length to `out`; longer texts than 64 KiB are cut, no endpoint is that long.
+/// Appends `text` to `out`, prefixed with its length. Text longer than 64 KiB is truncated, but no endpoint is that
+/// long.
 pub fn put_text(out: &mut Vec<u8>, text: &str) {
     let mut end = text.len().min(u16::MAX.into());
     while !text.is_char_boundary(end) {
@@ -209,10 +209,10 @@ pub fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(&text.as_bytes()[..end]);
 }
 
-/// Takes a text off the front of `input`; `what` names it in the error.
+/// Decodes a length-prefixed string from the front of `input`. `what` names the field in errors.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes end early or are not UTF-8.
+/// Returns [`DecodeError`] if the input ends early or is not valid UTF-8.
 pub fn take_text(input: &mut Bytes, what: &'static str) -> Result<String, DecodeError> {
     let length = usize::from(take_u16(input, what)?);
     if input.remaining() < length {
@@ -221,10 +221,10 @@ pub fn take_text(input: &mut Bytes, what: &'static str) -> Result<String, Decode
     String::from_utf8(input.split_to(length).to_vec()).map_err(|_| DecodeError::NotText(what))
 }
 
-/// Checks that nothing is left of `input`.
+/// Checks that `input` has been fully consumed.
 ///
 /// # Errors
-/// [`DecodeError::Trailing`] if there is.
+/// Returns [`DecodeError::Trailing`] if any bytes remain.
 pub fn finish(input: &Bytes) -> Result<(), DecodeError> {
     if input.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(input.len())) }
 }
@@ -234,27 +234,27 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Takes one byte; `what` names it in the error.
+/// Reads one byte from `input`. `what` names the field in errors.
 pub(super) fn take_u8(input: &mut Bytes, what: &'static str) -> Result<u8, DecodeError> {
     input.try_get_u8().map_err(|_| DecodeError::Short(what))
 }
 
-/// Takes a 16-bit number; `what` names it in the error.
+/// Reads a little-endian `u16` from `input`. `what` names the field in errors.
 pub(super) fn take_u16(input: &mut Bytes, what: &'static str) -> Result<u16, DecodeError> {
     input.try_get_u16_le().map_err(|_| DecodeError::Short(what))
 }
 
-/// Takes a 32-bit number; `what` names it in the error.
+/// Reads a little-endian `u32` from `input`. `what` names the field in errors.
 pub(super) fn take_u32(input: &mut Bytes, what: &'static str) -> Result<u32, DecodeError> {
     input.try_get_u32_le().map_err(|_| DecodeError::Short(what))
 }
 
-/// Takes a 64-bit number; `what` names it in the error.
+/// Reads a little-endian `u64` from `input`. `what` names the field in errors.
 pub(super) fn take_u64(input: &mut Bytes, what: &'static str) -> Result<u64, DecodeError> {
     input.try_get_u64_le().map_err(|_| DecodeError::Short(what))
 }
 
-/// Takes a 128-bit number; `what` names it in the error.
+/// Reads a little-endian `u128` from `input`. `what` names the field in errors.
 pub(super) fn take_u128(input: &mut Bytes, what: &'static str) -> Result<u128, DecodeError> {
     input.try_get_u128_le().map_err(|_| DecodeError::Short(what))
 }

@@ -1,23 +1,21 @@
-//! The journal: batches go here first, and are acknowledged once it is synced. RocksDB has them after that.
+//! The journal, a fixed-size file to which log batches are written and synced before they go to RocksDB.
 //!
-//! RocksDB's write-ahead log grows, and a sync of a file that has grown syncs its new length as well. On file systems with a
-//! journal of their own that takes about twice as long. This file has its full length from the beginning: it is written over and
-//! over, in two halves. Before a half is used again, RocksDB has synced the batches that it held.
+//! RocksDB's write-ahead log grows, so each sync must also persist the new file length. On journaling file systems,
+//! that takes about twice as long. The journal is instead allocated in full up front, and its two halves are
+//! overwritten in turn. RocksDB syncs the batches in a half before that half is reused.
 //!
 //! ```text
-//! half    record · record · …        each half begins with its lowest number
-//! record  crc32 u32 · length u32 · use u64 · number u64 · batch
+//! half    record · record · …        in ascending order of batch number
+//! record  crc32 u32 · length u32 · generation u64 · number u64 · batch
 //! ```
 //!
-//! When the log is opened, RocksDB gets all of it again, since it may lack some: after a power cut any since its last sync, after
-//! the death of the process those of the last moment. Then the journal is emptied. It is empty, too, when the log was closed, so
-//! that 23df20b, which knows no journal, may go on with the log.
+//! When the log is opened, the whole journal is replayed into RocksDB and then cleared. RocksDB may lack any batch
+//! since its last sync after a power failure, and the most recent batches after a process crash. The journal is also
+//! cleared on a clean shutdown, so that release 23df20b, which has no journal, can still open the log.
 //!
-//! Invariants
-//! * A record is found only if all before it in its half are whole, and were written in the same use of the half.
-//! * A half is begun only when the other one is synced.
-//!
-//! Never here: what a batch holds; RocksDB.
+//! # Invariants
+//! * A record is read back only if all earlier records in its half are intact and have the same generation.
+//! * Writing moves to a half only after the other half has been synced.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,28 +28,29 @@ use crate::raft::types::StoreId;
 
 const HEADER: usize = 4 + 4 + 8 + 8;
 
-/// The open file.
+/// An open journal file and its write position.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: BlockFile,
     store: StoreId,
-    /// A random number for each use of a half. It tells records from what was there before.
+    /// A random number chosen each time a half is reused. It distinguishes new records from stale ones.
     uses: u64,
     half: u64,
-    /// Where the next record goes, and where its half ends.
+    /// The unused byte range of the current half. The next record is written at its start.
     free: Range<u64>,
 }
 
-/// Batches by their numbers, from the lowest.
+/// Encoded batches with their numbers, in ascending order.
 pub(super) type Batches = Vec<(u64, Vec<u8>)>;
 
 impl Journal {
-    /// Makes a file of so many bytes, or a little more, synced. Its folder is synced too.
+    /// Creates a journal file of at least `bytes` bytes, and syncs it and its directory.
     pub(super) fn make(folder: &Path, bytes: u64) -> io::Result<()> {
         let bytes = bytes.next_multiple_of(2 * BLOCK as u64);
         let unfinished = folder.join("journal.new");
         let made = File::create(&unfinished).and_then(|file| {
-            // Zeros, not a hole: a sync of blocks that are new to the file would take as long as one of a file that grows.
+            // Write real zeros instead of leaving a hole. Syncing newly allocated blocks would be as slow as syncing a
+            // growing file.
             file.write_all_at(&vec![0; bytes as usize], 0)?;
             file.sync_all()
         });
@@ -63,7 +62,7 @@ impl Journal {
         File::open(folder)?.sync_all()
     }
 
-    /// Opens the file, and reads the batches that it holds.
+    /// Opens the journal and reads the batches that it holds.
     pub(super) fn open(folder: &Path, store: StoreId) -> io::Result<(Self, Batches)> {
         let path = folder.join("journal");
         let written = File::open(&path)?;
@@ -97,7 +96,7 @@ impl Journal {
         Ok(found)
     }
 
-    /// Forgets all records: RocksDB has them, and has synced them.
+    /// Discards all records. RocksDB must already have synced them.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         for half in [0, self.half] {
             self.file.go_to(half);
@@ -107,19 +106,19 @@ impl Journal {
         self.file.sync()
     }
 
-    /// Whether a batch of this size goes into a half.
+    /// Returns `true` if `batch` fits into an empty half of the journal.
     pub(super) fn takes(&self, batch: &[u8]) -> bool {
         (HEADER + batch.len()) as u64 <= self.half
     }
 
-    /// Whether a batch of this size goes into the present half.
+    /// Returns `true` if `batch` fits into the space left in the current half.
     pub(super) fn has_room(&self, batch: &[u8]) -> bool {
         (HEADER + batch.len()) as u64 <= self.free.end - self.free.start
     }
 
-    /// Goes on in the other half, whose batches RocksDB has synced.
+    /// Continues writing in the other half. RocksDB must already have synced the batches in that half.
     pub(super) fn turn(&mut self) -> io::Result<()> {
-        // What follows must not be found without what is here.
+        // Sync first, so that later records cannot survive a crash that loses the ones in this half.
         self.file.sync()?;
         self.begin(self.free.end % (2 * self.half));
         Ok(())
@@ -131,7 +130,7 @@ impl Journal {
         self.uses = random();
     }
 
-    /// Writes a batch where there is room for it.
+    /// Writes a batch to the current half, which must have room for it.
     pub(super) fn write(&mut self, number: u64, batch: &[u8]) -> io::Result<()> {
         let mut header = [0; HEADER];
         let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
@@ -145,12 +144,13 @@ impl Journal {
         Ok(())
     }
 
-    /// What was written is on the disk after this.
+    /// Syncs all written records to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync()
     }
 
-    /// The journal of another log has none of this one's records.
+    /// Computes a record's checksum. It covers the store id, so records from another replica's journal are never
+    /// accepted.
     fn sum(&self, header: &[u8], batch: &[u8]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         [&self.store.0.to_le_bytes(), header, batch].into_iter().for_each(|part| hasher.update(part));
@@ -235,7 +235,7 @@ mod tests {
         }
         fs::write(&path, &whole).unwrap();
         assert!(Journal::open(folder.path(), StoreId(8)).unwrap().1.is_empty(), "another log's");
-        // Opened again, it begins anew, and what lies behind is of an earlier use.
+        // A reopened journal starts again at offset 0, and ignores the stale records that follow.
         let (mut journal, _) = Journal::open(folder.path(), STORE).unwrap();
         journal.write(1, &batch(1)).unwrap();
         assert_eq!(numbers(folder.path()), [1]);

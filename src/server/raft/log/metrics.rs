@@ -1,8 +1,6 @@
-//! What the log measures about itself.
+//! Metrics for the Raft log.
 //!
-//! The counters are shared handles: the log's threads write them, and the registry of metrics has clones of them.
-//!
-//! Never here: names of other parts' metrics, any decision.
+//! Each metric is a shared handle. The log's threads update it, and the metrics registry holds a clone.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -12,27 +10,27 @@ use prometheus_client::registry::{Registry, Unit};
 /// Handles to the log's metrics; clones share their values.
 #[derive(Debug, Clone)]
 pub struct LogMetrics {
-    /// Batches written, synced or not.
+    /// The number of batches written, whether or not they were synced.
     pub batches: Counter,
-    /// Syncs of the write-ahead log.
+    /// The number of times that the log was synced to disk.
     pub syncs: Counter,
-    /// Entries written.
+    /// The number of log entries written.
     pub entries: Counter,
-    /// Commands in these entries.
+    /// The number of commands in the entries written.
     pub commands: Counter,
-    /// Bytes of these entries.
+    /// The total size of the entries written, in bytes.
     pub bytes: Counter,
-    /// Entries that one sync made durable, of syncs that did so.
+    /// The number of entries made durable by each sync. Syncs without entries are not counted.
     pub entries_per_sync: Histogram,
-    /// Commands that one sync made durable, of syncs that did so.
+    /// The number of commands made durable by each sync. Syncs without entries are not counted.
     pub commands_per_sync: Histogram,
-    /// Seconds from the end of a write to the end of its sync.
+    /// The duration of each sync, in seconds.
     pub sync_seconds: Histogram,
-    /// Seconds of the write before the sync.
+    /// The duration of each write, in seconds, excluding its sync.
     pub write_seconds: Histogram,
-    /// Requests that wait for the writer.
+    /// The number of requests waiting for the log writer.
     pub queued: Gauge,
-    /// Entries that readers got from the database because the tail in memory no longer held them.
+    /// The number of entries read from the database because they were no longer cached in memory.
     pub cold_reads: Counter,
 }
 
@@ -57,7 +55,7 @@ impl Default for LogMetrics {
 }
 
 impl LogMetrics {
-    /// Names the metrics in `registry`; its prefix is the caller's.
+    /// Registers the log's metrics under the prefix `log` in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         let log = registry.sub_registry_with_prefix("log");
         log.register("batches", "Batches written to the Raft log, synced or not", self.batches.clone());
