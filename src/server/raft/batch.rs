@@ -147,8 +147,8 @@ impl Batcher {
                         answers.extend(part);
                         continue;
                     }
-                    Ok(Err(_)) => unknown("the replica stopped before the answer came"),
-                    Err(_) => unknown("the deadline passed before the answer came"),
+                    Ok(Err(_)) => unknown("the replica stopped before the result arrived"),
+                    Err(_) => unknown("the deadline passed before the result arrived"),
                 },
                 Err(error) => error,
             };
@@ -479,7 +479,7 @@ fn finish(
             ProposeError::NoLeader { hint: None }
         }
         Some(Err(error)) => unknown(&format!("the entry was not applied here: {error}")),
-        None => unknown("the log did not answer"),
+        None => unknown("the Raft log returned no result for the entry"),
     };
     fail_all(callers.unwrap_or_default(), &error);
 }
@@ -491,7 +491,7 @@ fn fail_all(callers: Vec<Caller>, error: &ProposeError) {
 
 fn deliver(answer: Answer, callers: Vec<Caller>) {
     let commands: usize = callers.iter().map(|caller| caller.count).sum();
-    assert_eq!(answer.results.len(), commands, "apply answers every command of a frame");
+    assert_eq!(answer.results.len(), commands, "applying a frame returns one result per command");
     let (revision, term, repeated) = (Revision(answer.revision), answer.term, answer.repeated);
     let mut committed = (0..).zip(answer.results).map(|(ordinal, result)| {
         let first = repeated.get(&ordinal).copied();

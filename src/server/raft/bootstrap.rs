@@ -112,7 +112,7 @@ pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, a
     });
     match named {
         Some((id, cluster)) if has_acknowledged(me, cluster, answers) => Decision::StartAnew(format!(
-            "replica {id} has acknowledged entries of the log, and has none: its disk was put back to an earlier state"
+            "replica {id} has acknowledged log entries, but its log is empty: its disk was rolled back to an earlier state"
         )),
         Some((id, _)) => Decision::Join(id),
         None => {
@@ -144,8 +144,8 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
         forgotten.then(|| {
             let (acknowledged, last) = (standing.acknowledged, memory.last_log);
             format!(
-                "replica {replica} has acknowledged entry {acknowledged} of the log, but its own ends at {last}: its disk \
-                 was put back to an earlier state"
+                "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its disk \
+                 was rolled back to an earlier state"
             )
         })
     })
@@ -167,11 +167,11 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     let named = with_data.iter().map(|(_, answer)| answer.cluster_id.as_str()).filter(|id| !id.is_empty());
     let clusters: Vec<&str> = named.collect::<BTreeSet<_>>().into_iter().collect();
     Some(match clusters.as_slice() {
-        [] => Decision::wait(format!("{endpoint} has data and does not say yet of which cluster")),
+        [] => Decision::wait(format!("{endpoint} has data but has not reported its cluster id yet")),
         [cluster] => {
             let own = &me.peer;
             let reason = format!(
-                "waits to join cluster {cluster}: it takes the place of a member that had the address {own} and has lost \
+                "waits to join cluster {cluster}: this replica automatically replaces a member that had the address {own} and lost \
                  its disk; if there is none, run `remuda cluster add {own}`"
             );
             Decision::Wait { reason, cluster: (*cluster).to_owned() }
@@ -193,8 +193,8 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
         let cluster = &answer.cluster_id;
         if answer.removed {
             return Some(format!(
-                "there is a cluster that went on without {endpoint}: {helps}. If that cluster is gone for good, delete the \
-                 folder `replica.removed-ID` in the `data_dir` of {endpoint}, and restart that one"
+                "{endpoint} was removed from a cluster that may still be running: {helps}. If that cluster is gone for good, delete the \
+                 directory `replica.removed-ID` in the `data_dir` of {endpoint}, and restart that replica"
             ));
         }
         (!cluster.is_empty()).then(|| format!("{endpoint} waits to join cluster {cluster}: {helps}"))
@@ -226,8 +226,8 @@ fn found(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision 
         return Decision::wait("there is no cluster yet, and `cluster` does not list this replica".to_owned());
     };
     if !founders.may_found {
-        let reason = "it waits for a cluster that exists, and forms none: `bootstrap = false` is set, or a cluster went on \
-                      without it and left the folder `replica.removed-ID` in its `data_dir`";
+        let reason = "this replica waits for an existing cluster and will not create one: `bootstrap = false` is set, or it was removed \
+                      from a cluster and still has the directory `replica.removed-ID` in its `data_dir`";
         return Decision::wait(reason.to_owned());
     }
     if founders.endpoints.keys().next() != Some(&own) {

@@ -45,7 +45,7 @@ pub enum DataDirError {
     /// This process runs as root, but the directory is used by another user, who could not read the files that root
     /// would create.
     #[error(
-        "{} is used by user {owner}, who could not use what root makes there: run this as `sudo -u '#{owner}' remuda ..`. If root is \
+        "{} is used by user {owner}, who could not access files that root creates there: run this as `sudo -u '#{owner}' remuda ..`. If root is \
          to use it from now on: `chown -R root {}`", .path.display(), .path.display()
     )]
     OtherUser {
@@ -56,7 +56,7 @@ pub enum DataDirError {
     },
     /// The directory contains a file that belongs to another user and that this process cannot access.
     #[error(
-        "{} belongs to user {owner}, and this one cannot use it. A replica that root has started leaves such files. To take them \
+        "{} belongs to user {owner}, and the current user cannot access it. This happens after the replica was run as root. To take the files \
          back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
     )]
     Foreign {
@@ -72,7 +72,7 @@ pub enum DataDirError {
     /// The directory belongs to a different replica than the settings specify.
     #[error(
         "the data folder belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or leave it out. If the \
-         folder is there by mistake, move the folder `replica` in `data_dir` away"
+         data is there by mistake, move the directory `replica` out of `data_dir`"
     )]
     OtherReplica {
         /// The replica id stored in the directory.
@@ -127,7 +127,7 @@ impl DataDir {
         let place = root.join(PLACE);
         if place.exists() {
             if let Err(error) = remove_unfinished(root) {
-                tracing::warn!(%error, "cannot remove an unfinished data folder: it takes space for nothing");
+                tracing::warn!(%error, "cannot remove an unfinished data folder, which wastes disk space");
             }
         } else {
             let restoring = Origin::Backup.path(root);
@@ -178,7 +178,7 @@ impl DataDir {
             fs::remove_dir_all(&aside).map_err(io_error("remove an old data folder"))?;
         }
         fs::rename(self.root.join("replica"), &aside).map_err(io_error("set the data folder aside"))?;
-        tracing::warn!(folder = %aside.display(), "set the data of a former member aside");
+        tracing::warn!(folder = %aside.display(), "moved the data of a former cluster member aside");
         self.identity = new_identity(configured);
         create(&self.root, self.identity)?;
         Ok(self)
@@ -228,7 +228,7 @@ impl DataDir {
         match found {
             Some(found) if found == self.identity => Ok(()),
             Some(found) => {
-                Err(DataDirError::Damaged(format!("{part} belongs to {found:?}, the folder to {:?}", self.identity)))
+                Err(DataDirError::Damaged(format!("{part} belongs to {found:?}, but the directory belongs to {:?}", self.identity)))
             }
             None => Err(DataDirError::Damaged(format!("{part} holds no identity"))),
         }
@@ -247,7 +247,7 @@ pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
         Err(fs::TryLockError::Error(error)) => return Err(io_error("lock the data folder")(error)),
     }
     let lock = LockedFile(lock);
-    end_recovery(root).map_err(io_error("end a recovery"))?;
+    end_recovery(root).map_err(io_error("finish an interrupted recovery"))?;
     Ok(lock)
 }
 
@@ -293,7 +293,7 @@ fn new_identity(configured: Option<ReplicaId>) -> Identity {
 /// Creates the files of an empty replica under `root`.
 fn create(root: &Path, identity: Identity) -> Result<(), DataDirError> {
     let unfinished = UnfinishedFolder::begin(root, Origin::Nothing, identity)?;
-    let database = Database::open(&unfinished.database(), true).map_err(io_error("make the state"))?;
+    let database = Database::open(&unfinished.database(), true).map_err(io_error("create the state database"))?;
     unfinished.complete(database)?;
     unfinished.move_into_place()
 }

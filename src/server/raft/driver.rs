@@ -64,7 +64,7 @@ pub(super) async fn run(node: Node) {
     // Unless the replica was asked to stop, openraft has exited on its own, because of an error or a panic in one of
     // its tasks.
     driver.stop_if_failed();
-    driver.node.stop(StopReason::Fatal("openraft has ended".to_owned()));
+    driver.node.stop(StopReason::Fatal("openraft exited unexpectedly".to_owned()));
 }
 
 struct Driver {
@@ -169,7 +169,7 @@ impl Driver {
             if matches!(fatal, Fatal::Stopped) && self.node.is_asked_to_stop() {
                 return;
             }
-            tracing::error!(%fatal, "openraft has failed: this replica stops");
+            tracing::error!(%fatal, "stopping this replica because openraft has failed");
             self.node.stop(StopReason::Fatal(fatal.to_string()));
         }
     }

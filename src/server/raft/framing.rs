@@ -36,7 +36,7 @@ pub struct HangingRecord {
 impl fmt::Display for HangingRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HangingRecord { file, offset, kind } = self;
-        write!(f, "{} is damaged at offset {offset}: a record of type {kind} was never written", file.display())
+        write!(f, "{} is damaged at offset {offset}: found a record of type {kind}, which Remuda never writes", file.display())
     }
 }
 

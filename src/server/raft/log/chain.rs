@@ -182,7 +182,7 @@ impl<'a> Draft<'a> {
     pub(super) fn append(&mut self, entries: Encoded) {
         let Some(first) = entries.first() else { return };
         let last = self.pending.last().map(|id| id.index).or_else(|| self.chain.groups.back().map(|group| group.last));
-        assert!(last.is_none_or(|last| last + 1 == first), "the log grows without a hole: {first} after {last:?}");
+        assert!(last.is_none_or(|last| last + 1 == first), "appended entries must be contiguous: {first} after {last:?}");
         self.pending.append(entries);
     }
 
@@ -268,7 +268,7 @@ impl<'a> Draft<'a> {
 pub(super) enum TruncateError {
     #[error(transparent)]
     Database(#[from] rocksdb::Error),
-    #[error("the group at index {0} is gone")]
+    #[error("the group at index {0} is missing")]
     Missing(u64),
     #[error(transparent)]
     Decode(#[from] DecodeError),

@@ -155,5 +155,5 @@ fn sync(db: &DB) -> io::Result<()> {
 }
 
 fn wait(syncing: Option<JoinHandle<io::Result<()>>>) -> io::Result<()> {
-    syncing.map_or(Ok(()), |syncing| syncing.join().map_err(|_| io::Error::other("the thread has panicked"))?)
+    syncing.map_or(Ok(()), |syncing| syncing.join().map_err(|_| io::Error::other("the RocksDB sync thread panicked"))?)
 }

@@ -34,7 +34,7 @@ const ENTRY_HEADER: usize = 8 + 8 + 1 + 4;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The input ends inside the named field.
-    #[error("the bytes end inside {0}")]
+    #[error("unexpected end of data while reading {0}")]
     Short(&'static str),
     /// The named field holds a value that no writer of this version writes.
     #[error("{what} {value} is unknown")]
@@ -51,7 +51,7 @@ pub enum DecodeError {
     #[error("membership: {0}")]
     Membership(String),
     /// The input has this many unexpected bytes at its end.
-    #[error("{0} bytes are left over")]
+    #[error("{0} unexpected bytes after the end of the data")]
     Trailing(usize),
 }
 
@@ -230,7 +230,7 @@ pub fn finish(input: &Bytes) -> Result<(), DecodeError> {
 }
 
 fn put_count(out: &mut Vec<u8>, count: usize) {
-    let count = u16::try_from(count).expect("memberships and texts are cut to 65535 before");
+    let count = u16::try_from(count).expect("membership sizes and string lengths fit in a u16");
     out.extend_from_slice(&count.to_le_bytes());
 }
 
