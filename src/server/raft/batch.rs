@@ -300,7 +300,7 @@ enum Lack {
     /// All slots for frames in flight are taken.
     Place,
     /// The frame has fewer commands than are already in flight.
-    Commands,
+    TooFewCommands,
 }
 
 /// A guard that counts a frame as in flight until it is dropped.
@@ -337,7 +337,7 @@ impl Places {
             tokio::select! {
                 biased;
                 () = self.pipeline.freed.notified() => {}
-                Some(item) = queue.recv(), if lack == Lack::Commands => gathered.push_back(item),
+                Some(item) = queue.recv(), if lack == Lack::TooFewCommands => gathered.push_back(item),
                 _ = self.looks.tick() => {}
             }
         }
@@ -349,10 +349,10 @@ impl Pipeline {
     fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
         let mut load = pipeline.load.lock();
         if load.frames == FRAMES_IN_FLIGHT_MAX {
-            return Err(Lack::Place);
+            return Err(Lack::NoFreeSlot);
         }
         if commands < load.commands.min(FRAME_COMMANDS_MAX) {
-            return Err(Lack::Commands);
+            return Err(Lack::TooFewCommands);
         }
         load.frames += 1;
         load.commands += commands;

@@ -124,7 +124,7 @@ impl Journal {
         Ok(())
     }
 
-    fn begin(&mut self, half: u64) {
+    fn start_half(&mut self, half: u64) {
         self.file.go_to(half);
         self.free = half..half + self.half;
         self.uses = random();
