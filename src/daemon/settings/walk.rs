@@ -25,7 +25,7 @@ impl Walk<'_> {
         for (name, value) in table {
             let path = format!("{prefix}{}", name.get_ref());
             let inside = format!("{path}.");
-            self.note(&path, name.span().start);
+            self.record_origin(&path, name.span().start);
             // A quoted name that contains a dot is a single key, so it must not match a schema path, in which dots
             // separate sections.
             let known = self.schema.find(&path).filter(|_| !name.get_ref().contains('.'));
@@ -42,32 +42,32 @@ impl Walk<'_> {
                 (None, DeValue::Table(table)) if self.schema.keys.iter().any(|key| key.path.starts_with(&inside)) => {
                     self.section(&inside, table);
                 }
-                (None, _) => self.refuse(&path, name.span().start, self.schema.unknown_key_message(&path)),
+                (None, _) => self.report_problem(&path, name.span().start, self.schema.unknown_key_message(&path)),
             }
         }
     }
 
     /// Validates and converts one entry in a list of tables.
     fn row(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
-        let (at, path) = (item.span().start, format!("{list}[{index}]"));
-        self.note(&path, at);
+        let (offset, path) = (item.span().start, format!("{list}[{index}]"));
+        self.record_origin(&path, offset);
         let mut row = Table::new();
         let DeValue::Table(table) = item.get_ref() else {
-            self.refuse(&path, at, format!("must be a table, not {}", describe_value(item.get_ref())));
+            self.report_problem(&path, offset, format!("must be a table, not {}", describe_value(item.get_ref())));
             return Value::Table(row);
         };
         for (name, value) in table {
-            let (at, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
-            self.note(&path, at);
+            let (offset, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
+            self.record_origin(&path, offset);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
                 Some(key) => row.extend(self.value(key, &path, value).map(|value| (name.get_ref().to_string(), value))),
-                None => self.refuse(&path, at, self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref()))),
+                None => self.report_problem(&path, offset, self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref()))),
             }
         }
         for key in self.schema.keys.iter().filter(|key| key.unset == Unset::Refused) {
             let name = key.path.strip_prefix(list).and_then(|rest| rest.strip_prefix('.'));
             if let Some(name) = name.filter(|name| !table.keys().any(|key| key.get_ref() == name)) {
-                self.refuse(&format!("{path}.{name}"), at, format!("must be set. {}", key.meaning));
+                self.report_problem(&format!("{path}.{name}"), offset, format!("must be set. {}", key.meaning));
             }
         }
         Value::Table(row)
@@ -78,17 +78,17 @@ impl Walk<'_> {
         match key.form.convert(value) {
             Ok(value) => Some(value),
             Err(fault) => {
-                self.refuse(path, fault.at, fault.problem);
+                self.report_problem(path, fault.at, fault.problem);
                 None
             }
         }
     }
 
-    fn note(&mut self, path: &str, at: usize) {
-        self.settings.origins.insert(path.to_owned(), (self.place)(at));
+    fn record_origin(&mut self, path: &str, offset: usize) {
+        self.settings.origins.insert(path.to_owned(), (self.place)(offset));
     }
 
-    fn refuse(&mut self, path: &str, at: usize, problem: String) {
-        self.problems.push(Problem { origin: (self.place)(at), key: path.to_owned(), problem });
+    fn report_problem(&mut self, path: &str, offset: usize, problem: String) {
+        self.problems.push(Problem { origin: (self.place)(offset), key: path.to_owned(), problem });
     }
 }

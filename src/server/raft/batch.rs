@@ -61,7 +61,7 @@ const GROUP_BYTES_MAX: usize = FRAME_BYTES_MAX / 4;
 const FRAMES_IN_FLIGHT_MAX: usize = 4;
 /// The longest time to wait for a frame's result, regardless of the callers' deadlines. A deposed leader may never get
 /// the result.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
+const FRAME_RESULT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A group of commands waiting in the queue to be put into a frame.
 struct QueueItem {
@@ -74,7 +74,7 @@ struct QueueItem {
     /// The caller that receives the results.
     answer: Caller,
     /// The permits that count these commands against [`QUEUE_COMMANDS_MAX`].
-    _room: OwnedSemaphorePermit,
+    _permits: OwnedSemaphorePermit,
 }
 
 type Queue = mpsc::UnboundedReceiver<QueueItem>;
@@ -97,7 +97,7 @@ impl Caller {
 pub struct Batcher {
     queue: mpsc::UnboundedSender<QueueItem>,
     /// Limits the length of the queue, with one permit per command.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     metrics: RaftMetrics,
 }
 
@@ -111,7 +111,7 @@ impl Batcher {
     }
 
     fn new(queue: mpsc::UnboundedSender<QueueItem>, metrics: RaftMetrics) -> Batcher {
-        Batcher { queue, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
+        Batcher { queue, capacity: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
     }
 
     /// Queues `requests` in order and waits until `deadline` for their results.
@@ -172,12 +172,12 @@ impl Batcher {
             }
         };
         let count = requests.count();
-        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(count as u32) else {
+        let Ok(capacity) = Arc::clone(&self.capacity).try_acquire_many_owned(count as u32) else {
             return (count, Err(not_accepted("the leader's queue is full")));
         };
         let (answers, wait) = oneshot::channel();
         let sent =
-            self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers }, _room: room });
+            self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers }, _permits: capacity });
         (count, sent.map(|()| wait).map_err(|_| not_accepted("the replica is stopping")))
     }
 }
@@ -204,13 +204,13 @@ impl Part {
 fn group(requests: &[Request]) -> Vec<Part> {
     let mut parts = Vec::with_capacity(requests.len().div_ceil(GROUP_COMMANDS_MAX));
     let mut group = EncodedRequests::default();
-    for (at, request) in requests.iter().enumerate() {
+    for (index, request) in requests.iter().enumerate() {
         if group.count() == 0 {
-            group = EncodedRequests::with_room((requests.len() - at).min(GROUP_COMMANDS_MAX));
+            group = EncodedRequests::with_room((requests.len() - index).min(GROUP_COMMANDS_MAX));
         }
         let size = group.push(request);
-        let outgrown = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
-        if outgrown || size > COMMAND_BYTES_MAX {
+        let is_group_too_large = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
+        if is_group_too_large || size > COMMAND_BYTES_MAX {
             let last = group.pop(size);
             if group.count() > 0 {
                 parts.push(Part::Group(std::mem::take(&mut group)));
@@ -253,71 +253,71 @@ struct FrameWriter {
 }
 
 async fn run(writer: FrameWriter, mut queue: Queue) {
-    let mut places = Places::new();
+    let mut slots = FrameSlots::new();
     let mut gathered: VecDeque<QueueItem> = VecDeque::with_capacity(FRAME_COMMANDS_MAX);
     loop {
         if gathered.is_empty() {
             let Some(item) = queue.recv().await else { return };
             gathered.push_back(item);
         }
-        let Some(place) = places.next(&writer.clock, &mut queue, &mut gathered).await else {
+        let Some(slot) = slots.next(&writer.clock, &mut queue, &mut gathered).await else {
             // Reject the commands now, because earlier frames may hold their slots until a new leader decides their
             // fate.
-            gathered.drain(..).for_each(|item| refuse(item.answer));
+            gathered.drain(..).for_each(|item| reject_as_not_leader(item.answer));
             continue;
         };
         let frame = next_frame(&mut gathered, |item| (item.requests.count(), item.requests.size()));
-        send(&writer, frame, place).await;
+        send(&writer, frame, slot).await;
     }
 }
 
 /// Limits the number of frames in flight. Each term has its own slots, because openraft may take a long time to resolve
 /// the frames of an earlier term, and a re-elected leader must not wait for them.
-struct Places {
+struct FrameSlots {
     term: Option<u64>,
     pipeline: Arc<Pipeline>,
     /// The interval at which a waiting task checks whether this replica is still the leader.
-    looks: Interval,
+    leadership_checks: Interval,
 }
 
 /// Tracks the frames in flight for one term.
 #[derive(Default)]
 struct Pipeline {
-    load: Mutex<Load>,
+    load: Mutex<InFlight>,
     /// Notified when a frame completes and releases its slot.
     freed: Notify,
 }
 
 #[derive(Default)]
-struct Load {
+struct InFlight {
     frames: usize,
     commands: usize,
 }
 
 /// The reason why a frame cannot be sent yet.
 #[derive(Debug, PartialEq, Eq)]
-enum Lack {
+enum WaitReason {
     /// All slots for frames in flight are taken.
-    Place,
+    FrameSlot,
     /// The frame has fewer commands than are already in flight.
     TooFewCommands,
 }
 
 /// A guard that counts a frame as in flight until it is dropped.
-struct Place {
+struct FrameSlot {
     pipeline: Arc<Pipeline>,
     commands: usize,
 }
 
-impl Places {
+impl FrameSlots {
     /// Creates the slots, all of them free. Must be called within a tokio runtime.
     fn new() -> Self {
-        Self { term: None, pipeline: Arc::default(), looks: ticks::every(TICK) }
+        Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::every(TICK) }
     }
 
     /// Moves items from `queue` into `gathered` until a frame may be sent, and returns a slot for it. Returns `None` if
     /// this replica is not the leader or has lost its quorum.
-    async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<Place> {
+    async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<FrameSlot> {
         loop {
             let term = clock.leads_in().filter(|_| !clock.has_lost_quorum())?;
             if self.term != Some(term) {
@@ -330,15 +330,15 @@ impl Places {
                 commands += item.requests.count();
                 gathered.push_back(item);
             }
-            let lack = match Pipeline::enter(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
-                Ok(place) => return Some(place),
-                Err(lack) => lack,
+            let reason = match Pipeline::try_acquire_slot(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
+                Ok(slot) => return Some(slot),
+                Err(reason) => reason,
             };
             tokio::select! {
                 biased;
                 () = self.pipeline.freed.notified() => {}
-                Some(item) = queue.recv(), if lack == Lack::TooFewCommands => gathered.push_back(item),
-                _ = self.looks.tick() => {}
+                Some(item) = queue.recv(), if reason == WaitReason::TooFewCommands => gathered.push_back(item),
+                _ = self.leadership_checks.tick() => {}
             }
         }
     }
@@ -346,21 +346,21 @@ impl Places {
 
 impl Pipeline {
     /// Takes a slot for a frame with the given number of commands, or returns the reason why the frame must wait.
-    fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
+    fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, WaitReason> {
         let mut load = pipeline.load.lock();
         if load.frames == FRAMES_IN_FLIGHT_MAX {
-            return Err(Lack::NoFreeSlot);
+            return Err(WaitReason::NoFreeSlot);
         }
         if commands < load.commands.min(FRAME_COMMANDS_MAX) {
-            return Err(Lack::TooFewCommands);
+            return Err(WaitReason::TooFewCommands);
         }
         load.frames += 1;
         load.commands += commands;
-        Ok(Place { pipeline: Arc::clone(pipeline), commands })
+        Ok(FrameSlot { pipeline: Arc::clone(pipeline), commands })
     }
 }
 
-impl Drop for Place {
+impl Drop for FrameSlot {
     fn drop(&mut self) {
         let mut load = self.pipeline.load.lock();
         load.frames -= 1;
@@ -371,7 +371,7 @@ impl Drop for Place {
 }
 
 /// Tells `caller` that this replica is not a leader that can accept its commands.
-fn refuse(caller: Caller) {
+fn reject_as_not_leader(caller: Caller) {
     caller.fail(&ProposeError::NoLeader { hint: None });
 }
 
@@ -380,8 +380,8 @@ fn refuse(caller: Caller) {
 fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
     let (mut count, mut commands, mut bytes) = (0, 0, 0);
     for item in gathered.iter() {
-        let (more, larger) = size(item);
-        (commands, bytes) = (commands + more, bytes + larger);
+        let (item_commands, item_bytes) = size(item);
+        (commands, bytes) = (commands + item_commands, bytes + item_bytes);
         if count > 0 && (commands > FRAME_COMMANDS_MAX || bytes > FRAME_BYTES_MAX) {
             break;
         }
@@ -391,7 +391,7 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
 }
 
 /// Rejects items that have expired or belong to another term, stamps the rest as one frame, and submits it to openraft.
-async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
+async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
@@ -401,7 +401,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
         if item.deadline <= now {
             item.answer.fail(&not_accepted("the deadline passed while the command waited for the leader"));
         } else if term.is_none() || item.term.is_some_and(|wanted| Some(wanted) != term) {
-            refuse(item.answer);
+            reject_as_not_leader(item.answer);
         } else {
             requests.push(item.requests);
             answers.push(item.answer);
@@ -420,13 +420,13 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
     let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
     failpoint::hit("propose.before_write");
     let write = raft.write(Payload::from(frame)).with_leader(CommittedLeaderId::new(term)).responder(responder);
-    let began = Instant::now();
+    let started = Instant::now();
     if let Err(fatal) = write.await {
         return fail_all(answers, &unknown(&format!("the replica has stopped: {fatal}")));
     }
     let (clock, commit_seconds) = (Arc::clone(clock), metrics.commit_seconds.clone());
     tokio::spawn(async move {
-        let mut response = std::pin::pin!(tokio::time::timeout(ANSWER_WAIT_MAX, response));
+        let mut response = std::pin::pin!(tokio::time::timeout(FRAME_RESULT_TIMEOUT, response));
         let (response, answers) = tokio::select! {
             biased;
             response = &mut response => (response, Some(answers)),
@@ -437,9 +437,9 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
             }
         };
         let response = response.ok().and_then(Result::ok);
-        drop(place);
+        drop(slot);
         if matches!(response, Some(Ok(_))) {
-            commit_seconds.observe(began.elapsed().as_secs_f64());
+            commit_seconds.observe(started.elapsed().as_secs_f64());
         }
         finish(&clock, term, stamp, response, answers);
     });
@@ -447,9 +447,9 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
 
 /// Waits until this replica is a leader that has lost its quorum.
 async fn lost_quorum(clock: &Clock) {
-    let mut looks = tokio::time::interval(TICK);
+    let mut leadership_checks = tokio::time::interval(TICK);
     loop {
-        looks.tick().await;
+        leadership_checks.tick().await;
         if clock.has_lost_quorum() {
             return;
         }

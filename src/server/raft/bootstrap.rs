@@ -97,20 +97,20 @@ impl Decision {
 /// directory is empty.
 pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
     let store = me.identity.store.to_string();
-    let twin = others(me, answers)
+    let duplicate = peer_responses(me, answers)
         .find(|(_, answer)| answer.replica_id == me.identity.replica && answer.store_id == store)
         .map(|(endpoint, _)| endpoint.clone());
-    if let Some(endpoint) = twin {
+    if let Some(endpoint) = duplicate {
         return Decision::Duplicated(endpoint);
     }
     if let Some(memory) = memory {
         return find_objection(me, memory, answers).map_or(Decision::Continue, Decision::StartAnew);
     }
-    let named = others(me, answers).find_map(|(_, answer)| {
+    let listed_as_member = peer_responses(me, answers).find_map(|(_, answer)| {
         let member = answer.members.iter().find(|member| member.store_id == store)?;
         Some((member.id, answer.cluster_id.as_str()))
     });
-    match named {
+    match listed_as_member {
         Some((id, cluster)) if has_acknowledged(me, cluster, answers) => Decision::StartAnew(format!(
             "replica {id} has acknowledged log entries, but its log is empty: its disk was rolled back to an earlier state"
         )),
@@ -118,30 +118,30 @@ pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, a
         None => {
             let existing =
                 wait_for_cluster(me, answers).or_else(|| find_cluster_elsewhere(me, answers).map(Decision::wait));
-            existing.unwrap_or_else(|| found(me, founders, answers))
+            existing.unwrap_or_else(|| decide_founding(me, founders, answers))
         }
     }
 }
 
 /// Returns `true` if the leader of `cluster` has seen this replica acknowledge log entries.
 fn has_acknowledged(me: &Introduction, cluster: &str, answers: &Answers) -> bool {
-    let mut answered = others(me, answers).filter(|(_, answer)| answer.cluster_id == cluster);
-    answered.any(|(_, answer)| answer.standing.as_ref().is_some_and(|standing| standing.acknowledged > 0))
+    let mut responses = peer_responses(me, answers).filter(|(_, answer)| answer.cluster_id == cluster);
+    responses.any(|(_, answer)| answer.standing.as_ref().is_some_and(|standing| standing.acknowledged > 0))
 }
 
 /// Returns the reason why this replica must discard its data, or `None` if no leader of its cluster reports one.
 pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> Option<String> {
     let replica = me.identity.replica;
-    let of_cluster = |id: &str| memory.cluster.is_empty() || memory.cluster == id;
-    let answered = others(me, answers).filter(|(_, answer)| of_cluster(&answer.cluster_id));
-    answered.filter_map(|(_, answer)| answer.standing.as_ref()).find_map(|standing| {
+    let is_same_cluster = |id: &str| memory.cluster.is_empty() || memory.cluster == id;
+    let responses = peer_responses(me, answers).filter(|(_, answer)| is_same_cluster(&answer.cluster_id));
+    responses.filter_map(|(_, answer)| answer.standing.as_ref()).find_map(|standing| {
         if !standing.is_member {
             return Some(format!("replica {replica} is not a member of the cluster any more"));
         }
         // Trust only a leader whose term is at least ours, because a later leader may have truncated entries that an
         // earlier one saw acknowledged.
-        let forgotten = standing.term >= memory.term && standing.acknowledged > memory.last_log;
-        forgotten.then(|| {
+        let has_lost_entries = standing.term >= memory.term && standing.acknowledged > memory.last_log;
+        has_lost_entries.then(|| {
             let (acknowledged, last) = (standing.acknowledged, memory.last_log);
             format!(
                 "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its disk \
@@ -152,20 +152,20 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
 }
 
 /// Returns the successful responses from processes other than this one.
-fn others<'a>(
+fn peer_responses<'a>(
     me: &'a Introduction,
     answers: &'a Answers,
 ) -> impl Iterator<Item = (&'a String, &'a peer::IdentifyResponse)> {
-    let answered = answers.iter().filter_map(|(endpoint, answer)| Some((endpoint, answer.as_ref().ok()?)));
-    answered.filter(|(_, answer)| answer.process != me.process)
+    let responses = answers.iter().filter_map(|(endpoint, answer)| Some((endpoint, answer.as_ref().ok()?)));
+    responses.filter(|(_, answer)| answer.process != me.process)
 }
 
 /// Returns a decision to wait if any peer has data, which means that a cluster exists or once existed.
 fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
-    let with_data: Vec<_> = others(me, answers).filter(|(_, answer)| !answer.empty).collect();
+    let with_data: Vec<_> = peer_responses(me, answers).filter(|(_, answer)| !answer.empty).collect();
     let (endpoint, _) = with_data.first()?;
-    let named = with_data.iter().map(|(_, answer)| answer.cluster_id.as_str()).filter(|id| !id.is_empty());
-    let clusters: Vec<&str> = named.collect::<BTreeSet<_>>().into_iter().collect();
+    let listed_as_member = with_data.iter().map(|(_, answer)| answer.cluster_id.as_str()).filter(|id| !id.is_empty());
+    let clusters: Vec<&str> = listed_as_member.collect::<BTreeSet<_>>().into_iter().collect();
     Some(match clusters.as_slice() {
         [] => Decision::wait(format!("{endpoint} has data but has not reported its cluster id yet")),
         [cluster] => {
@@ -188,21 +188,21 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
 /// A replica that waits for this reason does not advertise the cluster itself. Otherwise two replicas could keep
 /// telling each other about a cluster that is gone.
 fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String> {
-    let helps = "add the address of one of its members to `cluster`, and restart this replica";
-    others(me, answers).find_map(|(endpoint, answer)| {
+    let hint = "add the address of one of its members to `cluster`, and restart this replica";
+    peer_responses(me, answers).find_map(|(endpoint, answer)| {
         let cluster = &answer.cluster_id;
         if answer.removed {
             return Some(format!(
-                "{endpoint} was removed from a cluster that may still be running: {helps}. If that cluster is gone for good, delete the \
+                "{endpoint} was removed from a cluster that may still be running: {hint}. If that cluster is gone for good, delete the \
                  directory `replica.removed-ID` in the `data_dir` of {endpoint}, and restart that replica"
             ));
         }
-        (!cluster.is_empty()).then(|| format!("{endpoint} waits to join cluster {cluster}: {helps}"))
+        (!cluster.is_empty()).then(|| format!("{endpoint} waits to join cluster {cluster}: {hint}"))
     })
 }
 
 /// Decides whether to initialize the cluster or keep waiting, when no founder has data.
-fn found(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
+fn decide_founding(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));
     let mut members = BTreeMap::new();
@@ -212,9 +212,9 @@ fn found(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision 
             Some(Err(reason)) => return Decision::wait(format!("peer {id} does not answer: {reason}")),
             None => return Decision::wait(format!("peer {id} was not asked yet")),
         };
-        let number = answer.replica_id;
-        if number != *id && (1..ASSIGNED_FROM).contains(&number) {
-            return Decision::wait(format!("{endpoint} is replica {number}, not {id}"));
+        let reported_id = answer.replica_id;
+        if reported_id != *id && (1..ASSIGNED_FROM).contains(&reported_id) {
+            return Decision::wait(format!("{endpoint} is replica {reported_id}, not {id}"));
         }
         let Ok(store_id) = answer.store_id.parse() else {
             return Decision::wait(format!("peer {id} has an invalid store id, `{}`", answer.store_id));

@@ -29,7 +29,7 @@ pub const TICK: Duration = Duration::from_millis(100);
 
 /// The age reported when no quorum has ever acknowledged this leader. It exceeds every age limit and still fits into
 /// the protocol field.
-const NEVER: Duration = Duration::from_secs(3600);
+const NEVER_ACKED_AGE: Duration = Duration::from_secs(3600);
 
 /// One replica's view of log time and of its contact with the leader or the quorum.
 #[derive(Debug)]
@@ -153,7 +153,7 @@ impl Clock {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
         let time = inner.leading.as_ref().map_or(LogTime::default(), Accumulator::time);
-        (acked_at.map_or(NEVER, |at| at.elapsed()), time)
+        (acked_at.map_or(NEVER_ACKED_AGE, |at| at.elapsed()), time)
     }
 
     /// Records an accepted append message of the leader of `term`.
@@ -188,7 +188,7 @@ impl Clock {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.take() {
             // Remember the last log time, so that it does not go backwards before the next leader sends its own.
-            let quorum_age = leading.acked_at.map_or(NEVER, |at| at.elapsed());
+            let quorum_age = leading.acked_at.map_or(NEVER_ACKED_AGE, |at| at.elapsed());
             let own = LeaderContact { at: Instant::now(), quorum_age, term: leading.term, log_time: leading.time() };
             inner.contact = Some(inner.contact.map_or(own, |known| known.merge(own)));
         }
@@ -224,12 +224,12 @@ impl Accumulator {
     }
 
     fn tick(&mut self, now: Instant, acked_at: Option<Instant>, diverged: bool, lease: Duration) {
-        let passed = now.saturating_duration_since(self.ticked_at);
+        let since_last_tick = now.saturating_duration_since(self.ticked_at);
         self.ticked_at = now;
         self.acked_at = acked_at;
         let has_quorum = acked_at.is_some_and(|at| now.saturating_duration_since(at) <= lease);
         if has_quorum && !diverged {
-            self.elapsed += passed.min(lease);
+            self.elapsed += since_last_tick.min(lease);
         } else {
             self.gap = true;
         }
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn time_adds_up_while_a_quorum_answers() {
+    fn log_time_advances_while_quorum_responds() {
         let start = Instant::now();
         let mut clock = leading(start);
         for tick in 1..=20 {
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn time_stands_still_without_a_quorum_and_a_stop_adds_at_most_the_lease() {
+    fn log_time_pauses_without_quorum_and_one_tick_adds_at_most_the_lease() {
         let start = Instant::now();
         let mut clock = leading(start);
         clock.tick(start + TICK, None, false, LEASE);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn time_stands_still_while_replicas_disagree() {
+    fn log_time_pauses_while_replicas_diverge() {
         let start = Instant::now();
         let mut clock = leading(start);
         clock.tick(start + TICK, Some(start), true, LEASE);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_is_in_contact_from_the_start() {
+    fn new_leader_starts_with_quorum_contact() {
         let clock = Clock::new(LEASE);
         clock.begin(4, LogTime(100), Some(Instant::now()));
         assert!(clock.has_quorum() && clock.contact_age().is_some_and(|age| age < LEASE));

@@ -28,13 +28,13 @@ use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::unfinished::{Origin, PLACE, UnfinishedFolder, end_recovery, remove_unfinished};
+use super::unfinished::{Origin, REPLICA_DIR, UnfinishedFolder, end_recovery, remove_unfinished};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
 
 /// The name prefix of the directories that hold the data of a removed member.
-const REMOVED: &str = "replica.removed-";
+const REMOVED_DIR_PREFIX: &str = "replica.removed-";
 
 /// An error from opening or creating a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -124,8 +124,8 @@ impl DataDir {
 
     fn lock(root: &Path, configured: Option<ReplicaId>) -> Result<DataDir, DataDirError> {
         let lock = take_lock(root)?;
-        let place = root.join(PLACE);
-        if place.exists() {
+        let replica_dir = root.join(REPLICA_DIR);
+        if replica_dir.exists() {
             if let Err(error) = remove_unfinished(root) {
                 tracing::warn!(%error, "cannot remove an unfinished data folder, which wastes disk space");
             }
@@ -136,13 +136,13 @@ impl DataDir {
             }
             create(root, new_identity(configured))?;
         }
-        let identity = read_store_file(&place.join("store"))?;
-        let founder = (1..ASSIGNED_FROM).contains(&identity.replica);
-        let folder = DataDir { identity, root: root.to_owned(), _lock: lock };
-        match configured.filter(|configured| founder && *configured != identity.replica) {
-            None => Ok(folder),
+        let identity = read_store_file(&replica_dir.join("store"))?;
+        let is_founder = (1..ASSIGNED_FROM).contains(&identity.replica);
+        let data_dir = DataDir { identity, root: root.to_owned(), _lock: lock };
+        match configured.filter(|configured| is_founder && *configured != identity.replica) {
+            None => Ok(data_dir),
             // The id in the settings was corrected before the replica voted or stored an entry.
-            Some(configured) if folder.is_empty() => folder.renumber(configured),
+            Some(configured) if data_dir.is_empty() => data_dir.renumber(configured),
             Some(configured) => Err(DataDirError::OtherReplica { found: identity.replica, configured }),
         }
     }
@@ -161,8 +161,8 @@ impl DataDir {
     /// disk had been lost.
     pub fn renumber(mut self, replica: ReplicaId) -> Result<DataDir, DataDirError> {
         self.identity.replica = replica;
-        let away = fs::rename(self.root.join("replica"), Origin::Nothing.path(&self.root));
-        away.map_err(io_error("remove an empty data folder"))?;
+        let renamed = fs::rename(self.root.join("replica"), Origin::Nothing.path(&self.root));
+        renamed.map_err(io_error("remove an empty data folder"))?;
         create(&self.root, self.identity)?;
         Ok(self)
     }
@@ -172,7 +172,7 @@ impl DataDir {
     /// # Errors
     /// Returns any file system error.
     pub fn start_anew(mut self, configured: Option<ReplicaId>) -> Result<DataDir, DataDirError> {
-        let aside = self.root.join(format!("{REMOVED}{}", self.identity.replica));
+        let aside = self.root.join(format!("{REMOVED_DIR_PREFIX}{}", self.identity.replica));
         if aside.exists() {
             // This is older data of the same replica.
             fs::remove_dir_all(&aside).map_err(io_error("remove an old data folder"))?;
@@ -187,7 +187,7 @@ impl DataDir {
     /// Returns `true` if this replica was removed from a cluster and has not become a voter again.
     pub fn was_removed(&self) -> bool {
         let mut items = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        items.any(|item| item.file_name().to_string_lossy().starts_with(REMOVED))
+        items.any(|item| item.file_name().to_string_lossy().starts_with(REMOVED_DIR_PREFIX))
     }
 
     /// Deletes the data that was moved aside when this replica was removed from a cluster.
@@ -197,7 +197,7 @@ impl DataDir {
     pub fn delete_removed(&self) -> io::Result<()> {
         for item in fs::read_dir(&self.root)? {
             let item = item?;
-            if item.file_name().to_string_lossy().starts_with(REMOVED) {
+            if item.file_name().to_string_lossy().starts_with(REMOVED_DIR_PREFIX) {
                 fs::remove_dir_all(item.path())?;
                 tracing::info!(folder = %item.path().display(), "deleted the data of a former member");
             }
@@ -239,7 +239,7 @@ impl DataDir {
 pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
     // Other users on this machine must not be able to read the state.
     files::make_private_folder(root).map_err(io_error("make the data folder"))?;
-    refuse_root(root)?;
+    reject_root_in_other_users_directory(root)?;
     let lock = File::create(root.join("LOCK")).map_err(io_error("open the lock file"))?;
     match lock.try_lock() {
         Ok(()) => {}
@@ -253,7 +253,7 @@ pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
 
 /// Fails if this process runs as root in another user's directory, where it would create files that the user cannot
 /// read.
-fn refuse_root(root: &Path) -> Result<(), DataDirError> {
+fn reject_root_in_other_users_directory(root: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -268,18 +268,18 @@ fn refuse_root(root: &Path) -> Result<(), DataDirError> {
 
 /// Searches the data directory for a file that the replica needs but this user cannot access, typically because root
 /// created it. Returns an error that describes the first one.
-pub(super) fn find_foreign(root: &Path) -> Option<DataDirError> {
-    const FOLDER: Access = Access::READ_OK.union(Access::WRITE_OK).union(Access::EXEC_OK);
+pub(super) fn find_inaccessible_file(root: &Path) -> Option<DataDirError> {
+    const DIRECTORY_ACCESS: Access = Access::READ_OK.union(Access::WRITE_OK).union(Access::EXEC_OK);
     // Check only the replica's own files. The directory may contain others, such as the `lost+found` of a mount.
-    let mut left = vec![(root.join(PLACE), FOLDER), (root.join("LOCK"), Access::WRITE_OK)];
-    while let Some((path, needed)) = left.pop() {
+    let mut pending = vec![(root.join(REPLICA_DIR), DIRECTORY_ACCESS), (root.join("LOCK"), Access::WRITE_OK)];
+    while let Some((path, needed)) = pending.pop() {
         if access(&path, needed) == Err(Errno::ACCESS) {
             let (owner, me) = (fs::symlink_metadata(&path).ok()?.uid(), rustix::process::geteuid().as_raw());
             return Some(DataDirError::Foreign { path, owner, me, root: root.to_owned() });
         }
         for item in fs::read_dir(&path).into_iter().flatten().flatten() {
-            let is_folder = item.file_type().is_ok_and(|kind| kind.is_dir());
-            left.push((item.path(), if is_folder { FOLDER } else { Access::READ_OK }));
+            let is_dir = item.file_type().is_ok_and(|kind| kind.is_dir());
+            pending.push((item.path(), if is_dir { DIRECTORY_ACCESS } else { Access::READ_OK }));
         }
     }
     None
@@ -322,7 +322,7 @@ impl DataDirError {
     pub(super) fn at(self, root: &Path) -> Self {
         let Self::Io { what, error } = self else { return self };
         if error.kind() == io::ErrorKind::PermissionDenied
-            && let Some(foreign) = find_foreign(root)
+            && let Some(foreign) = find_inaccessible_file(root)
         {
             return foreign;
         }
@@ -342,7 +342,7 @@ mod tests {
     use openraft::storage::RaftLogStorage as _;
 
     #[test]
-    fn a_folder_keeps_its_identity_and_has_one_user() {
+    fn directory_keeps_its_identity_and_is_locked_exclusively() {
         let temporary = tempfile::tempdir().unwrap();
         let first = DataDir::open(temporary.path(), Some(2)).unwrap();
         assert!(matches!(DataDir::open(temporary.path(), Some(2)), Err(DataDirError::InUse(_))));
@@ -355,11 +355,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_number_may_be_corrected_until_something_was_promised_by_it() {
+    async fn replica_id_can_change_until_the_first_vote() {
         let temporary = tempfile::tempdir().unwrap();
-        let made = DataDir::open(temporary.path(), Some(1)).unwrap().identity;
+        let created = DataDir::open(temporary.path(), Some(1)).unwrap().identity;
         let corrected = DataDir::open(temporary.path(), Some(2)).unwrap();
-        assert_eq!(corrected.identity, Identity { replica: 2, store: made.store });
+        assert_eq!(corrected.identity, Identity { replica: 2, store: created.store });
         let mut log = LogStore::open(&corrected.log(), &LogOptions::default()).unwrap();
         log.save_vote(&Vote::new(1, 2)).await.unwrap();
         drop((log, corrected));
@@ -368,26 +368,26 @@ mod tests {
     }
 
     #[test]
-    fn root_leaves_no_files_in_a_folder_that_another_user_uses() {
+    fn root_creates_no_files_in_another_users_directory() {
         // Only root can change the owner of a file.
         if !rustix::process::geteuid().is_root() {
             return;
         }
         let temporary = tempfile::tempdir().unwrap();
-        let give = |name: &str, to| std::os::unix::fs::chown(temporary.path().join(name), Some(to), None).unwrap();
-        give("", 65_534);
+        let set_owner = |name: &str, to| std::os::unix::fs::chown(temporary.path().join(name), Some(to), None).unwrap();
+        set_owner("", 65_534);
         let refused =
             || matches!(DataDir::open(temporary.path(), None), Err(DataDirError::OtherUser { owner: 65_534, .. }));
         assert!(refused() && fs::read_dir(temporary.path()).unwrap().next().is_none());
         // In a container, root may use a directory that belongs to another user on the host.
         fs::write(temporary.path().join("LOCK"), "").unwrap();
         drop(DataDir::open(temporary.path(), None).unwrap());
-        give("LOCK", 65_534);
+        set_owner("LOCK", 65_534);
         assert!(refused());
     }
 
     #[test]
-    fn whoever_cannot_read_what_root_has_left_is_told_so() {
+    fn reports_inaccessible_files_created_by_root() {
         use std::os::unix::fs::PermissionsExt as _;
         if !rustix::process::geteuid().is_root() {
             return;
@@ -397,10 +397,10 @@ mod tests {
         for name in ["", "LOCK", "replica"] {
             std::os::unix::fs::chown(temporary.path().join(name), Some(65_534), None).unwrap();
         }
-        let (log, of_mount) = (temporary.path().join("replica/log"), temporary.path().join("lost+found"));
-        fs::create_dir(&of_mount).unwrap();
-        for folder in [&log, &of_mount] {
-            fs::set_permissions(folder, fs::Permissions::from_mode(0o700)).unwrap();
+        let (log, lost_and_found) = (temporary.path().join("replica/log"), temporary.path().join("lost+found"));
+        fs::create_dir(&lost_and_found).unwrap();
+        for data_dir in [&log, &lost_and_found] {
+            fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).unwrap();
         }
         let root = temporary.path().to_owned();
         // Switch only this thread to the other user.
@@ -408,7 +408,7 @@ mod tests {
             let nobody = rustix::process::Uid::from_raw(65_534);
             rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
             // Taking the lock succeeds, although the log is inaccessible.
-            (DataDir::open(&root, None).map(drop), find_foreign(&root))
+            (DataDir::open(&root, None).map(drop), find_inaccessible_file(&root))
         });
         match found.join().unwrap() {
             (Ok(()), Some(DataDirError::Foreign { path, owner: 0, me: 65_534, .. })) => {
@@ -419,11 +419,11 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_the_cluster_has_numbered_keeps_its_store() {
+    fn renumbering_keeps_the_store_id() {
         let temporary = tempfile::tempdir().unwrap();
-        let made = DataDir::open(temporary.path(), Some(3)).unwrap();
-        let store = made.identity.store;
-        let numbered = made.renumber(1_342).unwrap().identity;
+        let created = DataDir::open(temporary.path(), Some(3)).unwrap();
+        let store = created.identity.store;
+        let numbered = created.renumber(1_342).unwrap().identity;
         assert_eq!(numbered, Identity { replica: 1_342, store });
         // The founder id in the settings is ignored once the cluster has assigned an id.
         let opened = DataDir::open(temporary.path(), Some(3)).unwrap();
@@ -432,25 +432,25 @@ mod tests {
     }
 
     #[test]
-    fn what_a_former_member_had_is_kept_until_it_is_deleted() {
+    fn removed_member_data_is_kept_until_deleted() {
         let temporary = tempfile::tempdir().unwrap();
         let aside = temporary.path().join("replica.removed-3");
         let mut stores = std::collections::BTreeSet::new();
-        let mut folder = DataDir::open(temporary.path(), Some(3)).unwrap();
+        let mut data_dir = DataDir::open(temporary.path(), Some(3)).unwrap();
         for _ in 0..2 {
-            stores.insert(folder.identity.store);
-            folder = folder.start_anew(Some(3)).unwrap();
+            stores.insert(data_dir.identity.store);
+            data_dir = data_dir.start_anew(Some(3)).unwrap();
             assert!(aside.join("log").exists());
         }
-        stores.insert(folder.identity.store);
+        stores.insert(data_dir.identity.store);
         assert_eq!(stores.len(), 3, "each has a store of its own");
-        assert!(folder.was_removed());
-        folder.delete_removed().unwrap();
-        assert!(!aside.exists() && folder.log().exists() && !folder.was_removed());
+        assert!(data_dir.was_removed());
+        data_dir.delete_removed().unwrap();
+        assert!(!aside.exists() && data_dir.log().exists() && !data_dir.was_removed());
     }
 
     #[test]
-    fn a_folder_without_its_store_file_is_damaged() {
+    fn missing_or_invalid_store_file_is_reported_as_damage() {
         let temporary = tempfile::tempdir().unwrap();
         drop(DataDir::open(temporary.path(), Some(1)).unwrap());
         let store = temporary.path().join("replica/store");
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_making_is_begun_anew() {
+    fn interrupted_creation_starts_over() {
         let temporary = tempfile::tempdir().unwrap();
         fs::create_dir_all(temporary.path().join("replica.making/state/db-00000001")).unwrap();
         fs::write(temporary.path().join("replica.making/store"), "half").unwrap();
@@ -474,13 +474,13 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_was_never_in_its_place_gets_there_by_no_accident() {
+    fn unfinished_directory_is_not_mistaken_for_a_recovery() {
         let temporary = tempfile::tempdir().unwrap();
-        let (place, making) = (temporary.path().join("replica"), temporary.path().join("replica.making"));
+        let (replica_dir, making) = (temporary.path().join("replica"), temporary.path().join("replica.making"));
         // Simulate a directory left by an earlier recovery.
         fs::create_dir(temporary.path().join("replica.before-recover")).unwrap();
         let store = DataDir::open(temporary.path(), Some(1)).unwrap().identity.store;
-        fs::rename(&place, &making).unwrap();
+        fs::rename(&replica_dir, &making).unwrap();
         assert_ne!(DataDir::open(temporary.path(), Some(1)).unwrap().identity.store, store);
         assert!(!making.exists());
     }

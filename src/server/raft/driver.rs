@@ -31,11 +31,11 @@ use crate::{failpoint, ticks};
 const TICK_ENTRY_AFTER: Duration = Duration::from_secs(1);
 /// While no deadline is pending, the leader writes a tick entry once the state's log time lags by this much. This is a
 /// third of the maximum age of the log time in a client's request (`REQUEST_TIME_AGE_MAX`).
-const REGISTER_LAG_MAX: Millis = Millis::secs(10);
+const LOG_TIME_LAG_MAX: Millis = Millis::secs(10);
 /// The amount of log time that the `clock.leap` failpoint adds. It exceeds the one hour for which events are kept.
-const LEAP: Duration = Duration::from_secs(3_700);
+const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
-const OWN_ENTRY_DEADLINE: Duration = Duration::from_secs(2);
+const OWN_ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the driver loop until the node stops.
 pub(super) async fn run(node: Node) {
@@ -46,7 +46,7 @@ pub(super) async fn run(node: Node) {
     let mut ticks = ticks::every(TICK);
     let membership = StoredMembership::default();
     let mut driver =
-        Driver { node, membership, bootstrap: None, proposed_at: None, led: None, outdated_at: 0, purge_end: 0 };
+        Driver { node, membership, bootstrap: None, proposed_at: None, last_leader_term: None, outdated_at: 0, purge_end: 0 };
     driver.update();
     loop {
         let waits_for_first_entry = driver.is_elected() && driver.node.clock().leads_in().is_none();
@@ -75,7 +75,7 @@ struct Driver {
     /// The time at which the leader last proposed one of its own commands.
     proposed_at: Option<Instant>,
     /// The latest term in which a leader was seen.
-    led: Option<u64>,
+    last_leader_term: Option<u64>,
     /// The purged log index at the time that the snapshot was last found to be outdated.
     outdated_at: u64,
     /// The highest log index for which a purge has been requested.
@@ -94,7 +94,7 @@ impl Driver {
         {
             // This failpoint simulates the passing of an hour.
             if failpoint::fails("clock.leap") {
-                self.node.clock().leap(LEAP);
+                self.node.clock().leap(FAILPOINT_TIME_LEAP);
             }
             let diverged = self.node.read_blocking(|state| state.group().diverged.is_some());
             self.node.clock().tick(elected.acked_at, diverged);
@@ -110,13 +110,13 @@ impl Driver {
         let upto = {
             let metrics = self.node.raft().metrics();
             let metrics = metrics.borrow_watched();
-            let covered = metrics.snapshot.map_or(0, |id| id.index);
+            let snapshot_index = metrics.snapshot.map_or(0, |id| id.index);
             let acknowledged = |follower: u64| {
-                let has = metrics.replication.as_ref()?.get(&follower)?;
-                Some(has.map_or(0, |id| id.index))
+                let matched = metrics.replication.as_ref()?.get(&follower)?;
+                Some(matched.map_or(0, |id| id.index))
             };
             let last_log = metrics.last_log_index.unwrap_or(0);
-            self.node.inner.purge.last_given_up(covered, last_log, acknowledged, Instant::now())
+            self.node.inner.purge.last_given_up(snapshot_index, last_log, acknowledged, Instant::now())
         };
         // Request each purge only once. openraft remembers the request while it waits for a follower that is still
         // reading those entries.
@@ -131,12 +131,12 @@ impl Driver {
     /// Builds a new snapshot if the log has been purged beyond the current one. openraft may do that at startup, and a
     /// follower that lacks the purged entries would then be sent the old snapshot over and over.
     fn replace_outdated_snapshot(&mut self) {
-        let (purged, covered) = {
+        let (purged, snapshot_index) = {
             let metrics = self.node.raft().metrics();
             let metrics = metrics.borrow_watched();
             (metrics.purged.map_or(0, |id| id.index), metrics.snapshot.map_or(0, |id| id.index))
         };
-        if purged > covered && purged > self.outdated_at {
+        if purged > snapshot_index && purged > self.outdated_at {
             self.outdated_at = purged;
             self.build_snapshot(true);
         }
@@ -191,12 +191,12 @@ impl Driver {
         match elected {
             Some(elected) => {
                 let applied = *self.node.applied().borrow();
-                let begun = self.node.clock().leads_in() == Some(elected.term);
-                if !begun && applied.term == elected.term {
+                let is_clock_running = self.node.clock().leads_in() == Some(elected.term);
+                if !is_clock_running && applied.term == elected.term {
                     self.node.shared().sink.leads(elected.term);
                     let log_time = self.node.read_blocking(|state| state.log_time());
                     self.node.clock().begin(elected.term, log_time, elected.acked_at);
-                } else if !begun {
+                } else if !is_clock_running {
                     self.node.clock().end();
                 }
             }
@@ -208,7 +208,7 @@ impl Driver {
             let member = self.node.parties().member(id)?;
             Some(LeaderHint { id: ReplicaId(id), client: member.client, term })
         });
-        if leader.is_some() && self.led != Some(term) && self.led.replace(term).is_some() {
+        if leader.is_some() && self.last_leader_term != Some(term) && self.last_leader_term.replace(term).is_some() {
             self.node.metrics().leader_changes.inc();
         }
         let leads = self.node.clock().leads_in() == Some(term);
@@ -229,7 +229,7 @@ impl Driver {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
             remuda_registry::has_deadline(state)
-                || now.since(state.log_time()) >= REGISTER_LAG_MAX
+                || now.since(state.log_time()) >= LOG_TIME_LAG_MAX
                 || state.group().diverged.is_some()
         })
     }
@@ -247,7 +247,7 @@ impl Driver {
         }
         self.proposed_at = Some(Instant::now());
         let tick = vec![Request::unmarked(Command::Tick)];
-        let proposal = self.node.propose_in_term(term, tick, Instant::now() + OWN_ENTRY_DEADLINE);
+        let proposal = self.node.propose_in_term(term, tick, Instant::now() + OWN_ENTRY_TIMEOUT);
         // The result does not matter: the next tick decides again.
         tokio::spawn(async move { drop(proposal.await) });
     }
@@ -260,6 +260,6 @@ impl Driver {
         failpoint::hit("bootstrap.before_command");
         self.proposed_at = Some(Instant::now());
         let (node, voters) = (self.node.clone(), self.membership.voter_ids().map(ReplicaId).collect());
-        self.bootstrap = Some(tokio::spawn(async move { node.bootstrap(term, voters, OWN_ENTRY_DEADLINE).await }));
+        self.bootstrap = Some(tokio::spawn(async move { node.bootstrap(term, voters, OWN_ENTRY_TIMEOUT).await }));
     }
 }

@@ -28,22 +28,22 @@ impl Node {
     ///
     /// If the leader changes during the call, the new leader is asked. An unreachable host never responds, and lease
     /// renewals wait for this result when accounts are required.
-    pub(super) async fn ask_leader(&self, patience: Duration) -> ReadConfirmation {
-        let deadline = Instant::now() + patience;
+    pub(super) async fn ask_leader(&self, timeout: Duration) -> ReadConfirmation {
+        let deadline = Instant::now() + timeout;
         let no_leader = || ReadError::NoLeader { hint: self.hint() };
         loop {
             let leader = match self.leader_location(deadline).await.ok_or_else(no_leader)? {
                 LeaderLocation::Here => return self.confirm_as_leader(deadline).await,
                 LeaderLocation::Elsewhere(leader) => leader,
             };
-            let (mut client, caller) = self.reach(leader.id.0).map_err(|_| no_leader())?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+            let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
             let call = client.read_index(peer::ReadIndexRequest { caller: Some(caller), timeout_ms });
             let mut leadership = self.leadership();
             let replaced = async { leadership.wait_for(|now| now.leader.as_ref() != Some(&leader)).await.is_ok() };
             tokio::select! {
-                answer = tokio::time::timeout_at(deadline.into(), call) => match answer {
+                result = tokio::time::timeout_at(deadline.into(), call) => match result {
                     Ok(Ok(response)) => {
                         let response = response.into_inner();
                         return Ok((Revision(response.revision), response.term));
@@ -75,7 +75,7 @@ impl Node {
             }
             LeaderLocation::Elsewhere(leader) => leader,
         };
-        let (mut client, caller) = self.reach(leader.id.0).map_err(|_| no_leader())?;
+        let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
         let call = client.relay(peer::RelayRequest { caller: Some(caller), beats, waiting });
         match tokio::time::timeout_at(deadline.into(), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -108,12 +108,12 @@ impl Node {
             (ReplicaId(id), member, status)
         }))
         .await;
-        self.settle_clocks();
+        self.compare_wall_clocks();
         self.inner.wall_clocks.all_asked();
         all
     }
 
-    fn settle_clocks(&self) {
+    fn compare_wall_clocks(&self) {
         let voters = self.voters().into_iter().map(|id| id.0).collect();
         self.inner.wall_clocks.settle(&voters, wall_ms(), Instant::now());
     }
@@ -123,20 +123,20 @@ impl Node {
     pub(crate) async fn is_dispensable(&self, stalled: Duration) -> bool {
         let voters = self.voters();
         let others = voters.iter().filter(|id| **id != self.replica_id());
-        let answers = join_all(others.map(|id| self.status_of(id.0))).await;
-        let works = |status: &peer::StatusResponse| Duration::from_millis(status.stalled_ms) < stalled;
-        answers.iter().flatten().filter(|status| works(status)).count() > voters.len() / 2
+        let statuses = join_all(others.map(|id| self.status_of(id.0))).await;
+        let is_healthy = |status: &peer::StatusResponse| Duration::from_millis(status.stalled_ms) < stalled;
+        statuses.iter().flatten().filter(|status| is_healthy(status)).count() > voters.len() / 2
     }
 
     /// Asks another member for its status.
     pub(super) async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
-        let (mut client, caller) = self.reach(id)?;
-        let (asked, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
-        let status = answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
-        self.inner.wall_clocks.note(id, status.wall_unix_ms, asked, Instant::now());
+        let (mut client, caller) = self.peer_client(id)?;
+        let (sent_at, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
+        let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
+        self.inner.wall_clocks.note(id, status.wall_unix_ms, sent_at, Instant::now());
         // Update the clock comparison now, without waiting for the slowest member to respond.
-        self.settle_clocks();
+        self.compare_wall_clocks();
         Ok(status)
     }
 
@@ -168,7 +168,7 @@ impl Node {
         }
     }
 
-    pub(super) fn reach(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
+    pub(super) fn peer_client(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
         let member = self.inner.parties.member(id).ok_or_else(|| format!("replica {id} is not a member"))?;
         let client = self.inner.channels.client(&member.peer, Purpose::Node).map_err(|error| error.to_string())?;
         Ok((client, self.inner.parties.caller(id, Some(&member))))

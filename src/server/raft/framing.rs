@@ -19,8 +19,8 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-const BLOCK: usize = 32 << 10;
-const HEADER: usize = 7;
+const BLOCK_BYTES: usize = 32 << 10;
+const HEADER_BYTES: usize = 7;
 
 /// A corrupt log record that would make RocksDB hang.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,9 +42,9 @@ impl fmt::Display for HangingRecord {
 
 /// Scans all log and manifest files of the database in `directory`, and returns the first record that would make
 /// RocksDB hang.
-pub(super) fn find_hanging(folder: &Path) -> io::Result<Option<HangingRecord>> {
+pub(super) fn find_hanging(directory: &Path) -> io::Result<Option<HangingRecord>> {
     let mut files = Vec::new();
-    for item in fs::read_dir(folder)? {
+    for item in fs::read_dir(directory)? {
         let path = item?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         if name.ends_with(".log") || name.starts_with("MANIFEST-") {
@@ -61,36 +61,36 @@ pub(super) fn find_hanging(folder: &Path) -> io::Result<Option<HangingRecord>> {
 }
 
 fn scan(mut file: impl Read) -> io::Result<Option<(u64, u8)>> {
-    let mut block = Vec::with_capacity(BLOCK);
-    let mut begin = 0;
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut block_start = 0;
     loop {
         block.clear();
-        let length = file.by_ref().take(BLOCK as u64).read_to_end(&mut block)?;
-        if let Some((at, kind)) = scan_block(&block) {
-            return Ok(Some((begin + at as u64, kind)));
+        let length = file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        if let Some((offset, kind)) = scan_block(&block) {
+            return Ok(Some((block_start + offset as u64, kind)));
         }
-        if length < BLOCK {
+        if length < BLOCK_BYTES {
             return Ok(None);
         }
-        begin += BLOCK as u64;
+        block_start += BLOCK_BYTES as u64;
     }
 }
 
 fn scan_block(block: &[u8]) -> Option<(usize, u8)> {
-    let mut at = 0;
-    while let Some(&[_, _, _, _, low, high, kind]) = block.get(at..).and_then(|rest| rest.first_chunk::<HEADER>()) {
+    let mut offset = 0;
+    while let Some(&[_, _, _, _, low, high, kind]) = block.get(offset..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>()) {
         if is_recycled(kind) {
-            return Some((at, kind));
+            return Some((offset, kind));
         }
         let length = usize::from(u16::from_le_bytes([low, high]));
         if kind == 0 && length == 0 {
             return None;
         }
-        let end = at + HEADER + length;
-        if block[at..at + 4] != masked_crc32c(block.get(at + 6..end)?) {
+        let end = offset + HEADER_BYTES + length;
+        if block[offset..offset + 4] != masked_crc32c(block.get(offset + 6..end)?) {
             return None;
         }
-        at = end;
+        offset = end;
     }
     None
 }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_types_of_recycled_files_and_no_others() {
+    fn detects_only_recycled_record_types() {
         for kind in 0..=u8::MAX {
             let file = [record(1, 300), record(kind, 20), record(4, 9)].concat();
             let found = scan(&file[..]).unwrap();
@@ -126,18 +126,18 @@ mod tests {
     }
 
     #[test]
-    fn walks_block_by_block() {
-        let mut file = record(2, (BLOCK - HEADER) as u16);
+    fn scans_across_block_boundaries() {
+        let mut file = record(2, (BLOCK_BYTES - HEADER_BYTES) as u16);
         file.extend(record(4, 100));
         let end = file.len() as u64;
         file.extend(record(6, 1));
         assert_eq!(scan(&file[..]).unwrap(), Some((end, 6)));
-        let padded = [record(1, (BLOCK - HEADER - 6) as u16), vec![5; 6], record(1, 50)].concat();
+        let padded = [record(1, (BLOCK_BYTES - HEADER_BYTES - 6) as u16), vec![5; 6], record(1, 50)].concat();
         assert_eq!(scan(&padded[..]).unwrap(), None, "padding is no record");
     }
 
     #[test]
-    fn a_torn_or_zeroed_tail_is_nothing() {
+    fn ignores_torn_or_zeroed_tail() {
         let file = [record(1, 300), record(1, 200)].concat();
         for length in 0..file.len() {
             assert_eq!(scan(&file[..length]).unwrap(), None, "cut to {length}");

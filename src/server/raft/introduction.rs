@@ -94,20 +94,20 @@ pub async fn ask_around(
     endpoints: impl IntoIterator<Item = String>,
     channels: &Channels,
 ) -> Answers {
-    let until = Instant::now() + ANSWER_TIMEOUT;
-    let question = |endpoint: String| async move {
-        let answer = tokio::time::timeout_at(until.into(), ask(me, &endpoint, channels)).await;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let identify = |endpoint: String| async move {
+        let answer = tokio::time::timeout_at(deadline.into(), ask(me, &endpoint, channels)).await;
         (endpoint, answer.unwrap_or_else(|_| Err("no answer in time".to_owned())))
     };
-    let mut asked: BTreeSet<String> = endpoints.into_iter().collect();
-    let mut asking: FuturesUnordered<_> = asked.iter().cloned().map(&question).collect();
+    let mut seen: BTreeSet<String> = endpoints.into_iter().collect();
+    let mut in_flight: FuturesUnordered<_> = seen.iter().cloned().map(&identify).collect();
     let mut answers = Answers::new();
-    while let Some((endpoint, answer)) = asking.next().await {
+    while let Some((endpoint, answer)) = in_flight.next().await {
         if let Ok(answer) = &answer {
             let members = answer.members.iter().map(|member| &member.peer_endpoint);
-            for named in members.chain([&answer.peer_endpoint]).filter(|named| !named.is_empty()) {
-                if asked.insert(named.clone()) {
-                    asking.push(question(named.clone()));
+            for discovered in members.chain([&answer.peer_endpoint]).filter(|discovered| !discovered.is_empty()) {
+                if seen.insert(discovered.clone()) {
+                    in_flight.push(identify(discovered.clone()));
                 }
             }
         }

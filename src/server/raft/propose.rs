@@ -277,7 +277,7 @@ impl Node {
     async fn hand_on(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
         let (id, term) = (leader.id.0, leader.term);
-        let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.reach(id)).map_err(not_reached)?;
+        let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
         let answered = match answer {
             Some(answer) => {
                 answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("it is gone"))))
@@ -293,7 +293,7 @@ impl Node {
             }
             Err(Unanswered::Unserved) => {}
         }
-        let (mut client, caller) = self.reach(id).map_err(not_reached)?;
+        let (mut client, caller) = self.peer_client(id).map_err(not_reached)?;
         let peer::Proposal { frame, timeout_ms, account, account_secret_sha256, .. } = proposal;
         let message = peer::ProposeRequest { caller: Some(caller), frame, timeout_ms, account, account_secret_sha256 };
         let answered = client.propose(message).await.map_err(|status| what_failed(&status, Some(leader)))?;

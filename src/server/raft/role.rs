@@ -24,7 +24,7 @@ use remuda_registry::{Command, Frame};
 use tokio::sync::mpsc;
 
 use super::bootstrap::{Decision, Founders, Memory, decide};
-use super::data_dir::{DataDir, DataDirError, find_foreign};
+use super::data_dir::{DataDir, DataDirError, find_inaccessible_file};
 use super::introduction::{Answers, Introduction, ask_around};
 use super::log::{LogOptions, LogStore};
 use super::net::addresses::has_leader;
@@ -214,7 +214,7 @@ impl Search<'_> {
         };
         // RocksDB says so only in words.
         let is_denied = |error: &StartError| error.to_string().contains("Permission denied");
-        blocking(work).await.map_err(|error| match find_foreign(&root).filter(|_| is_denied(&error)) {
+        blocking(work).await.map_err(|error| match find_inaccessible_file(&root).filter(|_| is_denied(&error)) {
             Some(foreign) => foreign.into(),
             None => error,
         })

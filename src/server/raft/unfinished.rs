@@ -33,7 +33,7 @@ use super::types::Identity;
 use crate::failpoint;
 
 /// The folder's place in the data folder.
-pub(super) const PLACE: &str = "replica";
+pub(super) const REPLICA_DIR: &str = "replica";
 /// Where a recovery leaves the folder that it went on from.
 pub(super) const BEFORE_RECOVER: &str = "replica.before-recover";
 
@@ -129,7 +129,7 @@ impl UnfinishedFolder {
     /// # Errors
     /// Any of the file system. The old folder is in its place again then, or the next start puts this one there.
     pub(super) fn take_place(self) -> Result<(), DataDirError> {
-        let (place, aside) = (self.root.join(PLACE), self.root.join(BEFORE_RECOVER));
+        let (place, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
         fs::rename(&place, &aside).map_err(io_error("set the data folder aside"))?;
         let moved = self.move_into_place();
         if moved.is_err() && self.path.exists() && fs::rename(&aside, &place).is_err() {
@@ -172,11 +172,11 @@ pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
 /// Ends a recovery that was killed after it had set the old folder aside, and before the new one was in its place.
 pub(super) fn end_recovery(root: &Path) -> io::Result<()> {
     let (between, made) =
-        (!root.join(PLACE).exists() && root.join(BEFORE_RECOVER).exists(), Origin::Survivor.path(root));
+        (!root.join(REPLICA_DIR).exists() && root.join(BEFORE_RECOVER).exists(), Origin::Survivor.path(root));
     if between && made.join("store").exists() { put_into_place(root, &made) } else { Ok(()) }
 }
 
 fn put_into_place(root: &Path, made: &Path) -> io::Result<()> {
-    fs::rename(made, root.join(PLACE))?;
+    fs::rename(made, root.join(REPLICA_DIR))?;
     sync_folder(root)
 }

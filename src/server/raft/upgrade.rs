@@ -52,7 +52,7 @@ impl Node {
 
     /// A replica that is still starting answers this question too.
     async fn ask_level(&self, id: u64) -> Result<u32, String> {
-        let (mut client, caller) = self.reach(id)?;
+        let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
         let call = client.identify(peer::IdentifyRequest { caller: Some(caller), ..Default::default() });
         let answer = tokio::time::timeout(limits::ANSWER, call).await.map_err(|_| "no answer in time".to_owned())?;

@@ -89,17 +89,17 @@ fn what_a_follower_hands_on_is_grouped_as_if_it_was_proposed_here() {
 #[test]
 fn a_frame_waits_until_it_has_as_much_as_is_under_way_or_that_has_ended() {
     let pipeline = Arc::new(Pipeline::default());
-    let enter = |commands| Pipeline::enter(&pipeline, commands);
-    let first = enter(1).expect("nothing is under way");
-    let second = enter(1).expect("a second caller does not wait");
-    assert_eq!(enter(1).err(), Some(Lack::Commands));
-    let third = enter(2).expect("as many as are under way");
-    assert_eq!(enter(3).err(), Some(Lack::Commands));
+    let try_acquire_slot = |commands| Pipeline::try_acquire_slot(&pipeline, commands);
+    let first = try_acquire_slot(1).expect("nothing is under way");
+    let second = try_acquire_slot(1).expect("a second caller does not wait");
+    assert_eq!(try_acquire_slot(1).err(), Some(WaitReason::Commands));
+    let third = try_acquire_slot(2).expect("as many as are under way");
+    assert_eq!(try_acquire_slot(3).err(), Some(WaitReason::Commands));
     drop((first, second));
-    let fourth = enter(2).expect("the first have ended");
-    let full = enter(FRAME_COMMANDS_MAX).expect("it cannot hold more");
-    let last = enter(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
-    assert_eq!(enter(FRAME_COMMANDS_MAX).err(), Some(Lack::Place));
+    let fourth = try_acquire_slot(2).expect("the first have ended");
+    let full = try_acquire_slot(FRAME_COMMANDS_MAX).expect("it cannot hold more");
+    let last = try_acquire_slot(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
+    assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(WaitReason::FrameSlot));
     drop((third, fourth, full, last));
-    assert!(enter(1).is_ok());
+    assert!(try_acquire_slot(1).is_ok());
 }

@@ -29,7 +29,7 @@ use super::row::Head;
 use crate::raft::types::{Entry, LogId};
 
 /// The size of a group row's header, which holds the format version and the chain value.
-const GROUP_HEADER: usize = 1 + 16;
+const GROUP_HEADER_BYTES: usize = 1 + 16;
 
 /// A value in the hash chain: the first 128 bits of a BLAKE3 hash. It detects accidental corruption, not tampering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -69,12 +69,12 @@ pub(super) struct Group {
 
 /// A buffer of encoded log entries, with the offset of each one.
 #[derive(Debug, Default)]
-pub(super) struct Encoded {
+pub(super) struct EncodedEntries {
     bytes: Vec<u8>,
     entries: Vec<(LogId, usize)>,
 }
 
-impl Encoded {
+impl EncodedEntries {
     /// Encodes `entry` and appends it to the buffer.
     pub(super) fn push(&mut self, entry: &Entry) {
         self.entries.push((entry.log_id, self.bytes.len()));
@@ -101,17 +101,17 @@ impl Encoded {
         self.entries.last().map(|(id, _)| id)
     }
 
-    fn append(&mut self, mut other: Encoded) {
+    fn append(&mut self, mut other: EncodedEntries) {
         let shift = self.bytes.len();
         self.bytes.append(&mut other.bytes);
-        self.entries.extend(other.entries.into_iter().map(|(id, at)| (id, at + shift)));
+        self.entries.extend(other.entries.into_iter().map(|(id, offset)| (id, offset + shift)));
     }
 
     /// Drops all entries whose index is `from` or higher.
     fn truncate(&mut self, from: u64) {
         let keep = self.entries.partition_point(|(id, _)| id.index < from);
-        if let Some((_, at)) = self.entries.get(keep) {
-            self.bytes.truncate(*at);
+        if let Some((_, offset)) = self.entries.get(keep) {
+            self.bytes.truncate(*offset);
             self.entries.truncate(keep);
         }
     }
@@ -119,16 +119,16 @@ impl Encoded {
     /// Drops the entries up to and including `upto`.
     fn purge(&mut self, upto: u64) {
         let drop = self.entries.partition_point(|(id, _)| id.index <= upto);
-        let cut = self.entries.get(drop).map_or(self.bytes.len(), |(_, at)| *at);
+        let cut = self.entries.get(drop).map_or(self.bytes.len(), |(_, offset)| *offset);
         self.bytes.drain(..cut);
         self.entries.drain(..drop);
-        self.entries.iter_mut().for_each(|(_, at)| *at -= cut);
+        self.entries.iter_mut().for_each(|(_, offset)| *offset -= cut);
     }
 }
 
 /// Encodes a group row from its chain value and its encoded entries.
 pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
-    let mut row = Vec::with_capacity(GROUP_HEADER + entries.len());
+    let mut row = Vec::with_capacity(GROUP_HEADER_BYTES + entries.len());
     row.push(row::FORMAT);
     row.extend_from_slice(&chain.0.to_le_bytes());
     row.extend_from_slice(entries);
@@ -136,7 +136,7 @@ pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
 }
 
 /// Splits a group row into its chain value and its encoded entries.
-pub(super) fn open_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
+pub(super) fn decode_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
     let format = super::encoding::take_u8(&mut row, "a group's format")?;
     if format != row::FORMAT {
         return Err(DecodeError::Unknown { what: "group format", value: format.into() });
@@ -158,13 +158,13 @@ pub(super) struct Draft<'a> {
     chain: &'a mut Chain,
     db: &'a DB,
     batch: WriteBatch,
-    pending: Encoded,
+    pending: EncodedEntries,
 }
 
 impl<'a> Draft<'a> {
     /// Creates an empty draft. Changes are applied to `chain` immediately, so the resulting batch must be written.
     pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> Draft<'a> {
-        Draft { chain, db, batch: WriteBatch::default(), pending: Encoded::default() }
+        Draft { chain, db, batch: WriteBatch::default(), pending: EncodedEntries::default() }
     }
 
     /// Adds a metadata row to the batch.
@@ -179,7 +179,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Appends `entries` to the end of the log.
-    pub(super) fn append(&mut self, entries: Encoded) {
+    pub(super) fn append(&mut self, entries: EncodedEntries) {
         let Some(first) = entries.first() else { return };
         let last = self.pending.last().map(|id| id.index).or_else(|| self.chain.groups.back().map(|group| group.last));
         assert!(last.is_none_or(|last| last + 1 == first), "appended entries must be contiguous: {first} after {last:?}");
@@ -215,7 +215,7 @@ impl<'a> Draft<'a> {
     /// Returns the encoded entries of `group` whose index is below `from`.
     fn kept_bytes(&self, group: Group, from: u64) -> Result<Bytes, TruncateError> {
         let row = self.db.get(row::group_key(group.first))?.ok_or(TruncateError::Missing(group.first))?;
-        let (_, entries) = open_group(Bytes::from(row))?;
+        let (_, entries) = decode_group(Bytes::from(row))?;
         let mut rest = entries.clone();
         for _ in group.first..from {
             take_entry(&mut rest)?;

@@ -27,11 +27,11 @@ use crate::failpoint;
 mod limits {
     /// The number of buffered bytes at which batches are flushed to RocksDB without further delay. It is small compared
     /// with the entries that are cached in memory anyway.
-    pub(super) const GATHER_BYTES: usize = 256 << 10;
+    pub(super) const BUFFER_BYTES_MAX: usize = 256 << 10;
 }
 
 /// The size of the header of a RocksDB write batch, which holds a sequence number and then the record count as a `u32`.
-const RECORDS: usize = 12;
+const BATCH_HEADER_BYTES: usize = 12;
 
 /// The log's two storage layers, the journal and RocksDB. Batches must be written in the order of their numbers.
 pub(super) struct Disk {
@@ -39,13 +39,13 @@ pub(super) struct Disk {
     /// The journal, or `None` if there was not enough disk space to create it.
     journal: Option<Journal>,
     /// How long batches are buffered before they are written to RocksDB.
-    gathers_for: Duration,
+    flush_delay: Duration,
     /// The batches that are in the journal but not yet in RocksDB, merged into one RocksDB write batch.
-    gathered: Vec<u8>,
+    buffered: Vec<u8>,
     /// The time at which the buffered batches should be written to RocksDB.
     due: Option<Instant>,
     /// Whether any buffered batch was written to the journal without a sync.
-    is_loose: bool,
+    has_unsynced: bool,
     /// The thread that syncs RocksDB's copy of the batches in the previous half of the journal.
     syncing: Option<JoinHandle<io::Result<()>>>,
 }
@@ -59,17 +59,17 @@ pub(super) enum Written {
 }
 
 impl Disk {
-    pub(super) fn new(db: Arc<DB>, journal: Option<Journal>, gathers_for: Duration) -> Self {
-        Self { db, journal, gathers_for, gathered: Vec::new(), due: None, is_loose: false, syncing: None }
+    pub(super) fn new(db: Arc<DB>, journal: Option<Journal>, flush_delay: Duration) -> Self {
+        Self { db, journal, flush_delay, buffered: Vec::new(), due: None, has_unsynced: false, syncing: None }
     }
 
     /// Writes a batch to the journal, or directly to RocksDB if the journal cannot hold it.
     pub(super) fn write(&mut self, number: u64, batch: WriteBatch) -> io::Result<Written> {
         let has_room = self.journal.as_ref().is_some_and(|journal| journal.has_room(batch.data()));
         if !has_room {
-            self.hand_over()?;
+            self.flush_to_rocksdb()?;
         }
-        let Some(journal) = self.journal.as_mut().filter(|journal| journal.takes(batch.data())) else {
+        let Some(journal) = self.journal.as_mut().filter(|journal| journal.can_hold(batch.data())) else {
             if self.journal.is_some() {
                 self.db.flush_wal(true).map_err(io::Error::other)?;
             }
@@ -77,8 +77,8 @@ impl Disk {
             return Ok(Written::Rows);
         };
         if !has_room {
-            wait(self.syncing.take())?;
-            journal.turn()?;
+            join_sync_thread(self.syncing.take())?;
+            journal.switch_half()?;
             let db = Arc::clone(&self.db);
             match thread::Builder::new().name("log-rows".to_owned()).spawn(move || sync(&db)) {
                 Ok(syncing) => self.syncing = Some(syncing),
@@ -99,18 +99,18 @@ impl Disk {
     }
 
     /// Buffers a batch for RocksDB. `has_unsynced` is `true` if the journal was not synced after the batch was written.
-    pub(super) fn gather(&mut self, batch: &WriteBatch, is_loose: bool) {
-        self.is_loose |= is_loose;
+    pub(super) fn buffer_batch(&mut self, batch: &WriteBatch, has_unsynced: bool) {
+        self.has_unsynced |= has_unsynced;
         let data = batch.data();
-        if self.gathered.is_empty() {
-            self.gathered.extend_from_slice(data);
-            self.due = Some(Instant::now() + self.gathers_for);
+        if self.buffered.is_empty() {
+            self.buffered.extend_from_slice(data);
+            self.due = Some(Instant::now() + self.flush_delay);
         } else {
-            let count = count_of(&self.gathered) + count_of(data);
-            self.gathered[RECORDS - 4..RECORDS].copy_from_slice(&count.to_le_bytes());
-            self.gathered.extend_from_slice(&data[RECORDS..]);
+            let count = record_count(&self.buffered) + record_count(data);
+            self.buffered[BATCH_HEADER_BYTES - 4..BATCH_HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
+            self.buffered.extend_from_slice(&data[BATCH_HEADER_BYTES..]);
         }
-        if self.gathered.len() >= limits::GATHER_BYTES {
+        if self.buffered.len() >= limits::BUFFER_BYTES_MAX {
             self.due = Some(Instant::now());
         }
     }
@@ -121,30 +121,30 @@ impl Disk {
     }
 
     /// Writes the buffered batches to RocksDB, syncing the journal first if necessary.
-    pub(super) fn hand_over(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.is_loose)
+    pub(super) fn flush_to_rocksdb(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.has_unsynced)
             && let Some(journal) = &self.journal
         {
             journal.sync()?;
         }
         if self.due.take().is_some() {
-            self.db.write(WriteBatch::from_data(&self.gathered)).map_err(io::Error::other)?;
-            self.gathered.clear();
+            self.db.write(WriteBatch::from_data(&self.buffered)).map_err(io::Error::other)?;
+            self.buffered.clear();
         }
         Ok(())
     }
 
     /// Writes and syncs all batches in RocksDB, then clears the journal.
     pub(super) fn close(&mut self) -> io::Result<()> {
-        self.hand_over()?;
-        wait(self.syncing.take())?;
+        self.flush_to_rocksdb()?;
+        join_sync_thread(self.syncing.take())?;
         self.db.flush_wal(true).map_err(io::Error::other)?;
         self.journal.as_mut().map_or(Ok(()), Journal::clear)
     }
 }
 
-fn count_of(batch: &[u8]) -> u32 {
-    u32::from_le_bytes(*batch[RECORDS - 4..].first_chunk().expect("a batch begins with twelve bytes"))
+fn record_count(batch: &[u8]) -> u32 {
+    u32::from_le_bytes(*batch[BATCH_HEADER_BYTES - 4..].first_chunk().expect("a batch begins with twelve bytes"))
 }
 
 fn sync(db: &DB) -> io::Result<()> {
@@ -154,6 +154,6 @@ fn sync(db: &DB) -> io::Result<()> {
     db.flush_wal(true).map_err(io::Error::other)
 }
 
-fn wait(syncing: Option<JoinHandle<io::Result<()>>>) -> io::Result<()> {
+fn join_sync_thread(syncing: Option<JoinHandle<io::Result<()>>>) -> io::Result<()> {
     syncing.map_or(Ok(()), |syncing| syncing.join().map_err(|_| io::Error::other("the RocksDB sync thread panicked"))?)
 }

@@ -23,12 +23,12 @@ use thiserror::Error;
 
 use crate::raft::types::{Entry, EntryPayload, LogId, Member, Membership, Payload, StoreId, Vote, log_id, term_of};
 
-const BLANK: u8 = 0;
-const FRAME: u8 = 1;
-const MEMBERSHIP: u8 = 2;
+const KIND_BLANK: u8 = 0;
+const KIND_FRAME: u8 = 1;
+const KIND_MEMBERSHIP: u8 = 2;
 
 /// The size of the header that precedes an entry's body.
-const ENTRY_HEADER: usize = 8 + 8 + 1 + 4;
+const ENTRY_HEADER_BYTES: usize = 8 + 8 + 1 + 4;
 
 /// An error from decoding stored log data.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -63,7 +63,7 @@ pub fn entry_size(entry: &Entry) -> usize {
         EntryPayload::Normal(payload) => payload.bytes().len(),
         EntryPayload::Membership(_) => 1024,
     };
-    ENTRY_HEADER + body
+    ENTRY_HEADER_BYTES + body
 }
 
 /// Appends the bytes of `entry` to `out`.
@@ -71,12 +71,12 @@ pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     out.extend_from_slice(&term_of(&entry.log_id).to_le_bytes());
     out.extend_from_slice(&entry.log_id.index.to_le_bytes());
     match &entry.payload {
-        EntryPayload::Blank => put_body(out, BLANK, &[]),
-        EntryPayload::Normal(payload) => put_body(out, FRAME, payload.bytes()),
+        EntryPayload::Blank => put_body(out, KIND_BLANK, &[]),
+        EntryPayload::Normal(payload) => put_body(out, KIND_FRAME, payload.bytes()),
         EntryPayload::Membership(membership) => {
             let mut body = Vec::new();
             put_membership(&mut body, membership);
-            put_body(out, MEMBERSHIP, &body);
+            put_body(out, KIND_MEMBERSHIP, &body);
         }
     }
 }
@@ -101,12 +101,12 @@ pub fn take_entry(input: &mut Bytes) -> Result<Entry, DecodeError> {
     }
     let mut body = input.split_to(length);
     let payload = match kind {
-        BLANK => EntryPayload::Blank,
-        FRAME => EntryPayload::Normal(Payload(body.split_off(0))),
-        MEMBERSHIP => EntryPayload::Membership(take_membership(&mut body)?),
+        KIND_BLANK => EntryPayload::Blank,
+        KIND_FRAME => EntryPayload::Normal(Payload(body.split_off(0))),
+        KIND_MEMBERSHIP => EntryPayload::Membership(take_membership(&mut body)?),
         value => return Err(DecodeError::Unknown { what: "entry kind", value: value.into() }),
     };
-    if !matches!(kind, FRAME) {
+    if !matches!(kind, KIND_FRAME) {
         finish(&body)?;
     }
     Ok(Entry { log_id: id, payload })
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_come_back_as_they_went() {
+    fn entries_round_trip() {
         let mut bytes = Vec::new();
         entries().iter().for_each(|entry| put_entry(&mut bytes, entry));
         let mut input = Bytes::from(bytes);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_entry_is_an_error_at_every_length() {
+    fn truncated_entry_fails_to_decode_at_every_length() {
         for entry in entries() {
             let mut bytes = Vec::new();
             put_entry(&mut bytes, &entry);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_and_log_ids_come_back_as_they_went() {
+    fn votes_and_log_ids_round_trip() {
         for vote in [Vote::new(0, 0), Vote::new(7, 3), Vote::new_committed(u64::MAX, 2)] {
             let mut bytes = Vec::new();
             put_vote(&mut bytes, &vote);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_1_stay_as_they_are() {
+    fn version_1_encoding_is_stable() {
         let mut bytes = Vec::new();
         put_entry(
             &mut bytes,

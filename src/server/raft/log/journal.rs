@@ -23,10 +23,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::blocks::{BLOCK, BlockFile};
+use super::blocks::{BLOCK_BYTES, BlockFile};
 use crate::raft::types::StoreId;
 
-const HEADER: usize = 4 + 4 + 8 + 8;
+const HEADER_BYTES: usize = 4 + 4 + 8 + 8;
 
 /// An open journal file and its write position.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct Journal {
     file: BlockFile,
     store: StoreId,
     /// A random number chosen each time a half is reused. It distinguishes new records from stale ones.
-    uses: u64,
+    generation: u64,
     half: u64,
     /// The unused byte range of the current half. The next record is written at its start.
     free: Range<u64>,
@@ -45,52 +45,52 @@ pub(super) type Batches = Vec<(u64, Vec<u8>)>;
 
 impl Journal {
     /// Creates a journal file of at least `bytes` bytes, and syncs it and its directory.
-    pub(super) fn make(folder: &Path, bytes: u64) -> io::Result<()> {
-        let bytes = bytes.next_multiple_of(2 * BLOCK as u64);
-        let unfinished = folder.join("journal.new");
-        let made = File::create(&unfinished).and_then(|file| {
+    pub(super) fn make(directory: &Path, bytes: u64) -> io::Result<()> {
+        let bytes = bytes.next_multiple_of(2 * BLOCK_BYTES as u64);
+        let unfinished = directory.join("journal.new");
+        let result = File::create(&unfinished).and_then(|file| {
             // Write real zeros instead of leaving a hole. Syncing newly allocated blocks would be as slow as syncing a
             // growing file.
             file.write_all_at(&vec![0; bytes as usize], 0)?;
             file.sync_all()
         });
-        if let Err(error) = made {
+        if let Err(error) = result {
             let _ = fs::remove_file(unfinished);
             return Err(error);
         }
-        fs::rename(unfinished, folder.join("journal"))?;
-        File::open(folder)?.sync_all()
+        fs::rename(unfinished, directory.join("journal"))?;
+        File::open(directory)?.sync_all()
     }
 
     /// Opens the journal and reads the batches that it holds.
-    pub(super) fn open(folder: &Path, store: StoreId) -> io::Result<(Self, Batches)> {
-        let path = folder.join("journal");
-        let written = File::open(&path)?;
-        let half = written.metadata()?.len() / (2 * BLOCK as u64) * BLOCK as u64;
-        let journal = Self { file: BlockFile::open(&path)?, store, uses: random(), half, free: 0..half };
-        let mut halves = [journal.read(&written, 0)?, journal.read(&written, half)?];
+    pub(super) fn open(directory: &Path, store: StoreId) -> io::Result<(Self, Batches)> {
+        let path = directory.join("journal");
+        let file = File::open(&path)?;
+        let half = file.metadata()?.len() / (2 * BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
+        let journal = Self { file: BlockFile::open(&path)?, store, generation: random(), half, free: 0..half };
+        let mut halves = [journal.read(&file, 0)?, journal.read(&file, half)?];
         halves.sort_by_key(|batches| batches.first().map(|(number, _)| *number));
         Ok((journal, halves.concat()))
     }
 
-    fn read(&self, written: &File, begin: u64) -> io::Result<Batches> {
+    fn read(&self, file: &File, begin: u64) -> io::Result<Batches> {
         let mut found = Batches::new();
-        let (mut at, end) = (begin, begin + self.half);
+        let (mut offset, end) = (begin, begin + self.half);
         let mut first = None;
-        while at + HEADER as u64 <= end {
-            let mut header = [0; HEADER];
-            written.read_exact_at(&mut header, at)?;
-            let [length, uses, number] = [4..8, 8..16, 16..24].map(|part: Range<usize>| little_endian(&header[part]));
-            at += HEADER as u64;
-            if length == 0 || at + length > end || *first.get_or_insert(uses) != uses {
+        while offset + HEADER_BYTES as u64 <= end {
+            let mut header = [0; HEADER_BYTES];
+            file.read_exact_at(&mut header, offset)?;
+            let [length, generation, number] = [4..8, 8..16, 16..24].map(|part: Range<usize>| little_endian(&header[part]));
+            offset += HEADER_BYTES as u64;
+            if length == 0 || offset + length > end || *first.get_or_insert(generation) != generation {
                 break;
             }
             let mut batch = vec![0; length as usize];
-            written.read_exact_at(&mut batch, at)?;
-            if little_endian(&header[..4]) != u64::from(self.sum(&header[4..], &batch)) {
+            file.read_exact_at(&mut batch, offset)?;
+            if little_endian(&header[..4]) != u64::from(self.checksum(&header[4..], &batch)) {
                 break;
             }
-            at += length;
+            offset += length;
             found.push((number, batch));
         }
         Ok(found)
@@ -99,48 +99,48 @@ impl Journal {
     /// Discards all records. RocksDB must already have synced them.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         for half in [0, self.half] {
-            self.file.go_to(half);
-            self.file.write(&[&[0; HEADER]])?;
+            self.file.seek(half);
+            self.file.write(&[&[0; HEADER_BYTES]])?;
         }
-        self.begin(0);
+        self.start_half(0);
         self.file.sync()
     }
 
     /// Returns `true` if `batch` fits into an empty half of the journal.
-    pub(super) fn takes(&self, batch: &[u8]) -> bool {
-        (HEADER + batch.len()) as u64 <= self.half
+    pub(super) fn can_hold(&self, batch: &[u8]) -> bool {
+        (HEADER_BYTES + batch.len()) as u64 <= self.half
     }
 
     /// Returns `true` if `batch` fits into the space left in the current half.
     pub(super) fn has_room(&self, batch: &[u8]) -> bool {
-        (HEADER + batch.len()) as u64 <= self.free.end - self.free.start
+        (HEADER_BYTES + batch.len()) as u64 <= self.free.end - self.free.start
     }
 
     /// Continues writing in the other half. RocksDB must already have synced the batches in that half.
-    pub(super) fn turn(&mut self) -> io::Result<()> {
+    pub(super) fn switch_half(&mut self) -> io::Result<()> {
         // Sync first, so that later records cannot survive a crash that loses the ones in this half.
         self.file.sync()?;
-        self.begin(self.free.end % (2 * self.half));
+        self.start_half(self.free.end % (2 * self.half));
         Ok(())
     }
 
     fn start_half(&mut self, half: u64) {
-        self.file.go_to(half);
+        self.file.seek(half);
         self.free = half..half + self.half;
-        self.uses = random();
+        self.generation = random();
     }
 
     /// Writes a batch to the current half, which must have room for it.
     pub(super) fn write(&mut self, number: u64, batch: &[u8]) -> io::Result<()> {
-        let mut header = [0; HEADER];
+        let mut header = [0; HEADER_BYTES];
         let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
         header[4..8].copy_from_slice(&length.to_le_bytes());
-        header[8..16].copy_from_slice(&self.uses.to_le_bytes());
+        header[8..16].copy_from_slice(&self.generation.to_le_bytes());
         header[16..].copy_from_slice(&number.to_le_bytes());
-        let sum = self.sum(&header[4..], batch);
-        header[..4].copy_from_slice(&sum.to_le_bytes());
+        let checksum = self.checksum(&header[4..], batch);
+        header[..4].copy_from_slice(&checksum.to_le_bytes());
         self.file.write(&[&header, batch])?;
-        self.free.start += (HEADER + batch.len()) as u64;
+        self.free.start += (HEADER_BYTES + batch.len()) as u64;
         Ok(())
     }
 
@@ -151,7 +151,7 @@ impl Journal {
 
     /// Computes a record's checksum. It covers the store id, so records from another replica's journal are never
     /// accepted.
-    fn sum(&self, header: &[u8], batch: &[u8]) -> u32 {
+    fn checksum(&self, header: &[u8], batch: &[u8]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         [&self.store.0.to_le_bytes(), header, batch].into_iter().for_each(|part| hasher.update(part));
         hasher.finalize()
@@ -175,77 +175,77 @@ mod tests {
     const STORE: StoreId = StoreId(7);
 
     fn new(bytes: u64) -> (TempDir, Journal) {
-        let folder = tempfile::tempdir().unwrap();
-        Journal::make(folder.path(), bytes).unwrap();
-        let journal = Journal::open(folder.path(), STORE).unwrap().0;
-        (folder, journal)
+        let directory = tempfile::tempdir().unwrap();
+        Journal::make(directory.path(), bytes).unwrap();
+        let journal = Journal::open(directory.path(), STORE).unwrap().0;
+        (directory, journal)
     }
 
     fn batch(number: u64) -> Vec<u8> {
         vec![number as u8; 10 + number as usize * 37 % 900]
     }
 
-    fn numbers(folder: &Path) -> Vec<u64> {
-        let (_, batches) = Journal::open(folder, STORE).unwrap();
+    fn numbers(directory: &Path) -> Vec<u64> {
+        let (_, batches) = Journal::open(directory, STORE).unwrap();
         assert!(batches.iter().all(|(number, bytes)| *bytes == batch(*number)));
         batches.into_iter().map(|(number, _)| number).collect()
     }
 
     #[test]
-    fn it_has_the_last_batches_in_their_order() {
-        let (folder, mut journal) = new(8192);
+    fn keeps_the_latest_batches_in_order() {
+        let (directory, mut journal) = new(8192);
         let mut first = 1;
         let mut starts = Vec::new();
         for number in 1..200 {
             let bytes = batch(number);
-            assert!(journal.takes(&bytes));
+            assert!(journal.can_hold(&bytes));
             if !journal.has_room(&bytes) {
-                journal.turn().unwrap();
+                journal.switch_half().unwrap();
                 starts.push(number);
                 first = starts.iter().rev().nth(1).copied().unwrap_or(1);
             }
             journal.write(number, &bytes).unwrap();
-            assert_eq!(numbers(folder.path()), (first..=number).collect::<Vec<_>>());
+            assert_eq!(numbers(directory.path()), (first..=number).collect::<Vec<_>>());
         }
-        assert!(starts.len() > 10 && !journal.takes(&[0; 4090]));
+        assert!(starts.len() > 10 && !journal.can_hold(&[0; 4090]));
         journal.clear().unwrap();
-        assert_eq!(numbers(folder.path()), [0; 0]);
+        assert_eq!(numbers(directory.path()), [0; 0]);
     }
 
     #[test]
-    fn a_record_counts_only_if_it_is_whole_and_follows() {
-        let (folder, mut journal) = new(16384);
+    fn reading_stops_at_a_corrupt_or_stale_record() {
+        let (directory, mut journal) = new(16384);
         for number in 1..=5 {
             journal.write(number, &batch(number)).unwrap();
         }
-        let path = folder.path().join("journal");
+        let path = directory.path().join("journal");
         let whole = fs::read(&path).unwrap();
         let ends: Vec<usize> = (1..=5)
             .scan(0, |end, number| {
-                *end += HEADER + batch(number).len();
+                *end += HEADER_BYTES + batch(number).len();
                 Some(*end)
             })
             .collect();
-        for at in 0..ends[4] {
+        for offset in 0..ends[4] {
             let mut bytes = whole.clone();
-            bytes[at] ^= 1 << (at % 8);
+            bytes[offset] ^= 1 << (offset % 8);
             fs::write(&path, bytes).unwrap();
-            let before = ends.iter().filter(|end| **end <= at).count() as u64;
-            assert_eq!(numbers(folder.path()), (1..=before).collect::<Vec<_>>(), "offset {at}");
+            let before = ends.iter().filter(|end| **end <= offset).count() as u64;
+            assert_eq!(numbers(directory.path()), (1..=before).collect::<Vec<_>>(), "offset {offset}");
         }
         fs::write(&path, &whole).unwrap();
-        assert!(Journal::open(folder.path(), StoreId(8)).unwrap().1.is_empty(), "another log's");
+        assert!(Journal::open(directory.path(), StoreId(8)).unwrap().1.is_empty(), "another log's");
         // A reopened journal starts again at offset 0, and ignores the stale records that follow.
-        let (mut journal, _) = Journal::open(folder.path(), STORE).unwrap();
+        let (mut journal, _) = Journal::open(directory.path(), STORE).unwrap();
         journal.write(1, &batch(1)).unwrap();
-        assert_eq!(numbers(folder.path()), [1]);
+        assert_eq!(numbers(directory.path()), [1]);
     }
 
     #[test]
-    fn there_is_none_where_it_does_not_fit() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("journal.new")).unwrap();
-        assert!(Journal::make(folder.path(), 600).is_err());
-        assert!(!folder.path().join("journal").exists());
+    fn failed_creation_leaves_no_journal() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("journal.new")).unwrap();
+        assert!(Journal::make(directory.path(), 600).is_err());
+        assert!(!directory.path().join("journal").exists());
     }
 }

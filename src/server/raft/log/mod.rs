@@ -51,7 +51,7 @@ use parking_lot::{Mutex, RwLock};
 use remuda_registry::Frame;
 use rocksdb::DB;
 
-use self::chain::Encoded;
+use self::chain::EncodedEntries;
 use self::disk::Disk;
 use self::queue::{Done, Queue, Request};
 use self::seal::Sealer;
@@ -302,7 +302,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // The core waits here when the disk does not follow: what it would take on meanwhile would only gather.
         self.inner.queue.room().await;
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let mut encoded = Encoded::default();
+        let mut encoded = EncodedEntries::default();
         entries.iter().for_each(|entry| encoded.push(entry));
         let commands = entries.iter().map(commands_of).sum();
         let mut tail = self.inner.tail.write();

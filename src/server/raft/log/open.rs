@@ -34,7 +34,7 @@ use rocksdb::{DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch, 
 use thiserror::Error;
 
 use super::LogOptions;
-use super::chain::{Anchor, Chain, Group, open_group};
+use super::chain::{Anchor, Chain, Group, decode_group};
 use super::encoding::{DecodeError, take_entry};
 use super::journal::{Batches, Journal};
 use super::row;
@@ -348,7 +348,7 @@ fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, 
         let (key, value) = item?;
         let Some(first) = row::group_first(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
-        let (stored, bytes) = open_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
+        let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
         chain = chain.then(&bytes);
         if chain != stored {
             return Err(broken(first, "a group's chain value does not follow from the one before".to_owned()));

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, oneshot};
 
-use super::chain::Encoded;
+use super::chain::EncodedEntries;
 use crate::raft::types::{IoFlushed, LogId, Vote};
 
 mod limits {
@@ -39,7 +39,7 @@ pub(super) type Done = oneshot::Sender<Result<(), io::Error>>;
 /// One request to the writer.
 pub(super) enum Request {
     /// Write entries behind the last ones; `flushed` is called once they are synced.
-    Append { entries: Encoded, commands: u64, generation: u64, flushed: IoFlushed },
+    Append { entries: EncodedEntries, commands: u64, generation: u64, flushed: IoFlushed },
     /// Write the vote and sync.
     Vote { vote: Vote, done: Done },
     /// Drop what follows this id (the last entry that stays, or the last purged one).

@@ -21,7 +21,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use rocksdb::DB;
 
 use super::Inner;
-use super::chain::open_group;
+use super::chain::decode_group;
 use super::encoding::{entry_size, take_entry};
 use super::row;
 use crate::raft::types::{Entry, TypeConfig, Vote};
@@ -78,7 +78,7 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
     rows.seek_for_prev(row::group_key(range.start));
     while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUPS_BEGIN)) {
         let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("group {key:?}: {error}"));
-        let (_, mut group) = open_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
+        let (_, mut group) = decode_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
         while !group.is_empty() {
             let entry = take_entry(&mut group).map_err(damaged)?;
             if !range.contains(&entry.log_id.index) {

@@ -89,7 +89,7 @@ impl Writer {
                 self.settle();
             }
             if self.disk.due().is_some_and(|due| due <= Instant::now()) {
-                self.hand_over();
+                self.flush_to_rocksdb();
             }
             self.queue.finish(count);
             self.metrics.queued.dec_by(count as i64);
@@ -113,12 +113,12 @@ impl Writer {
     fn write_batch(&mut self, PendingWrites { requests, committed }: PendingWrites) {
         if requests.iter().any(|request| matches!(request, Request::Truncate(_))) {
             // It reads the group that it cuts.
-            self.hand_over();
+            self.flush_to_rocksdb();
         }
         let mut load = Load::default();
         let mut draft = Draft::new(&mut self.chain, &self.db);
         for request in requests {
-            gather(request, &mut draft, &mut load);
+            buffer_batch(request, &mut draft, &mut load);
         }
         if let Some(committed) = committed {
             draft.put(row::COMMITTED, &row::encode_committed(committed.as_ref()));
@@ -141,15 +141,15 @@ impl Writer {
         }
         self.unevicted = appended.or(self.unevicted);
         match written {
-            Written::Journal(batch) => self.disk.gather(&batch, is_loose),
+            Written::Journal(batch) => self.disk.buffer_batch(&batch, is_loose),
             Written::Rows => self.evict(),
         }
     }
 
     /// Gives RocksDB what it is yet to get. From then on readers find it there.
-    fn hand_over(&mut self) {
+    fn flush_to_rocksdb(&mut self) {
         failpoint::hit("log.rows.before_write");
-        if let Err(error) = self.disk.hand_over() {
+        if let Err(error) = self.disk.flush_to_rocksdb() {
             abort("cannot write to the Raft log", &error);
         }
         self.evict();
@@ -201,7 +201,7 @@ impl Writer {
 }
 
 /// Moves one request into the batch, and who waits for it into the load.
-fn gather(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
+fn buffer_batch(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
             load.entries += entries.len() as u64;

@@ -31,12 +31,12 @@ impl Proposals {
     /// streams. Needs a tokio runtime.
     ///
     /// # Errors
-    /// Those of `reach`, which is asked where a stream has to be opened.
+    /// Those of `peer_client`, which is asked where a stream has to be opened.
     pub fn send(
         &self,
         leader: Leader,
         proposal: peer::Proposal,
-        reach: impl FnOnce() -> Result<(PeerClient, peer::Caller), String>,
+        peer_client: impl FnOnce() -> Result<(PeerClient, peer::Caller), String>,
     ) -> Result<Option<Answer<peer::ProposalAnswer>>, String> {
         let mut present = self.0.lock();
         let stream =
@@ -44,7 +44,7 @@ impl Proposals {
                 Some((Standing::Open, stream)) => stream,
                 // It cannot have learned them: a replica that was started anew leads in another term.
                 Some((Standing::Unserved, _)) => return Ok(None),
-                Some((Standing::Ended, _)) | None => &present.insert((leader, open(reach()?))).1,
+                Some((Standing::Ended, _)) | None => &present.insert((leader, open(peer_client()?))).1,
             };
         let size = proposal.encoded_len();
         let Ok(answer) = stream.send(|tag| Ok::<_, Infallible>((peer::Proposal { tag, ..proposal }, size)));

@@ -37,7 +37,7 @@ use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
-use super::unfinished::{Origin, PLACE, UnfinishedFolder};
+use super::unfinished::{Origin, REPLICA_DIR, UnfinishedFolder};
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
@@ -138,7 +138,7 @@ impl FirstReplica {
 
     /// Where its folder belongs.
     fn place(&self) -> PathBuf {
-        self.data_dir.join(PLACE)
+        self.data_dir.join(REPLICA_DIR)
     }
 
     /// Fails where less than the reserve would be left.
