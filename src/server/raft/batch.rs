@@ -298,7 +298,7 @@ struct InFlight {
 #[derive(Debug, PartialEq, Eq)]
 enum WaitReason {
     /// All slots for frames in flight are taken.
-    FrameSlot,
+    NoFreeSlot,
     /// The frame has fewer commands than are already in flight.
     TooFewCommands,
 }

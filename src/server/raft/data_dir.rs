@@ -40,7 +40,7 @@ const REMOVED_DIR_PREFIX: &str = "replica.removed-";
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another process has locked the directory.
-    #[error("data folder {} is in use by another process", .0.display())]
+    #[error("data directory {} is in use by another process", .0.display())]
     InUse(PathBuf),
     /// This process runs as root, but the directory is used by another user, who could not read the files that root
     /// would create.
@@ -71,7 +71,7 @@ pub enum DataDirError {
     },
     /// The directory belongs to a different replica than the settings specify.
     #[error(
-        "the data folder belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or leave it out. If the \
+        "the data directory belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or leave it out. If the \
          data is there by mistake, move the directory `replica` out of `data_dir`"
     )]
     OtherReplica {
@@ -87,7 +87,7 @@ pub enum DataDirError {
     )]
     HalfRestored(PathBuf),
     /// The store file, the log and the state are invalid or disagree about the replica's identity.
-    #[error("the data folder is damaged: {0}")]
+    #[error("the data directory is damaged: {0}")]
     Damaged(String),
     /// A file system or RocksDB operation failed.
     #[error("cannot {what}: {error}")]
@@ -127,7 +127,7 @@ impl DataDir {
         let replica_dir = root.join(REPLICA_DIR);
         if replica_dir.exists() {
             if let Err(error) = remove_unfinished(root) {
-                tracing::warn!(%error, "cannot remove an unfinished data folder, which wastes disk space");
+                tracing::warn!(%error, "cannot remove an unfinished data directory, which wastes disk space");
             }
         } else {
             let restoring = Origin::Backup.path(root);
@@ -162,7 +162,7 @@ impl DataDir {
     pub fn renumber(mut self, replica: ReplicaId) -> Result<DataDir, DataDirError> {
         self.identity.replica = replica;
         let renamed = fs::rename(self.root.join("replica"), Origin::Nothing.path(&self.root));
-        renamed.map_err(io_error("remove an empty data folder"))?;
+        renamed.map_err(io_error("remove an empty data directory"))?;
         create(&self.root, self.identity)?;
         Ok(self)
     }
@@ -175,9 +175,9 @@ impl DataDir {
         let aside = self.root.join(format!("{REMOVED_DIR_PREFIX}{}", self.identity.replica));
         if aside.exists() {
             // This is older data of the same replica.
-            fs::remove_dir_all(&aside).map_err(io_error("remove an old data folder"))?;
+            fs::remove_dir_all(&aside).map_err(io_error("remove an old data directory"))?;
         }
-        fs::rename(self.root.join("replica"), &aside).map_err(io_error("set the data folder aside"))?;
+        fs::rename(self.root.join("replica"), &aside).map_err(io_error("set the data directory aside"))?;
         tracing::warn!(folder = %aside.display(), "moved the data of a former cluster member aside");
         self.identity = new_identity(configured);
         create(&self.root, self.identity)?;
@@ -238,13 +238,13 @@ impl DataDir {
 /// Locks the data directory for this process, creating the directory if it does not exist.
 pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
     // Other users on this machine must not be able to read the state.
-    files::make_private_folder(root).map_err(io_error("make the data folder"))?;
+    files::make_private_folder(root).map_err(io_error("create the data directory"))?;
     reject_root_in_other_users_directory(root)?;
     let lock = File::create(root.join("LOCK")).map_err(io_error("open the lock file"))?;
     match lock.try_lock() {
         Ok(()) => {}
         Err(fs::TryLockError::WouldBlock) => return Err(DataDirError::InUse(root.to_owned())),
-        Err(fs::TryLockError::Error(error)) => return Err(io_error("lock the data folder")(error)),
+        Err(fs::TryLockError::Error(error)) => return Err(io_error("lock the data directory")(error)),
     }
     let lock = LockedFile(lock);
     end_recovery(root).map_err(io_error("finish an interrupted recovery"))?;

@@ -118,7 +118,7 @@ impl Writer {
         let mut load = Load::default();
         let mut draft = Draft::new(&mut self.chain, &self.db);
         for request in requests {
-            buffer_batch(request, &mut draft, &mut load);
+            add_request(request, &mut draft, &mut load);
         }
         if let Some(committed) = committed {
             draft.put(row::COMMITTED, &row::encode_committed(committed.as_ref()));
@@ -201,7 +201,7 @@ impl Writer {
 }
 
 /// Moves one request into the batch, and who waits for it into the load.
-fn buffer_batch(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
+fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
             load.entries += entries.len() as u64;

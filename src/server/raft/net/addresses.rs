@@ -131,7 +131,7 @@ impl PeerAddresses {
     }
 
     /// Notes which addresses of the settings are of another cluster than `cluster`.
-    fn find_inaccessible_file(&self, cluster: &str, answers: &Answers) {
+    fn record_foreign_addresses(&self, cluster: &str, answers: &Answers) {
         let is_foreign = |endpoint: &&String| match answers.get(*endpoint) {
             Some(Ok(answer)) => !answer.empty && ![cluster, ""].contains(&answer.cluster_id.as_str()),
             Some(Err(_)) | None => false,
@@ -233,7 +233,7 @@ async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answ
         let places: Vec<String> = places.filter(|place| !answers.contains_key(place)).collect();
         answers.extend(ask_around(me, places, node.channels()).await);
     }
-    addresses.find_inaccessible_file(&node.cluster_id(), &answers);
+    addresses.record_foreign_addresses(&node.cluster_id(), &answers);
     silent.retain(|id, _| others().any(|(other, _)| other == id));
     for (id, member) in others() {
         if let Some(address) = find_address(*id, member, &answers) {
@@ -318,7 +318,7 @@ mod tests {
         let addresses = PeerAddresses::new(&introduction(1, "a:1"), listed.into());
         let at = |endpoint: &str, answer| (endpoint.to_owned(), answer);
         let answers = [at("a:1", answer("c")), at("b:1", answer("d")), at("c:1", Err("refused".to_owned()))];
-        addresses.find_inaccessible_file("c", &answers.into());
+        addresses.record_foreign_addresses("c", &answers.into());
         assert_eq!(addresses.foreign(), ["b:1"]);
     }
 
