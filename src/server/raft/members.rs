@@ -1,22 +1,21 @@
-//! Decides how the membership has to change.
+//! Decides how the cluster's membership should change.
 //!
-//! One task on the leader (`reconciler`) looks at the members each second, and makes the changes that operators ask for
-//! (`requests`). What it does follows from the functions here. Their only state is the membership in the log, so the next
-//! leader continues where the last one stopped.
+//! A task on the leader (`reconciler`) checks the members every second, and operators request changes through
+//! `requests`. Both use the pure functions in this module. The only state is the membership in the log, so a new leader
+//! continues where the previous one stopped.
 //!
 //! ```text
-//!   membership, progress of the members, replicas that wait ──> plan ──> change ──> proposed if the membership is the same
+//!   membership, progress of the members, waiting replicas ──> plan ──> change ──> proposed if the membership is unchanged
 //! ```
 //!
-//! A replica that has lost its disk must not vote under its number, since it does not know what it has promised. So it comes
-//! back as a learner with another number, and votes once it is in step.
+//! A replica that has lost its disk must not vote under its old id, because it has forgotten its votes and entries. It
+//! rejoins as a learner with a new id, and becomes a voter once it is *in step*, meaning that it responds and has
+//! nearly all entries.
 //!
-//! Invariants
-//! * After each change a majority of the voters is in step.
-//! * The number of members changes only at an operator's word. A member is only replaced where a process with an empty
-//!   disk has its address: removing silent voters would let a rolling restart lose the quorum.
-//!
-//! Never here: time, calls.
+//! # Invariants
+//! * After each change, a majority of the voters is in step.
+//! * The number of members changes only at an operator's request. A member is replaced only if a process with an empty
+//!   disk has taken its address, because removing unresponsive voters could lose the quorum during a rolling restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,41 +27,43 @@ mod requests;
 
 pub use requests::MembershipError;
 
-/// A member that lacks no more entries than this is in step: it catches up within moments.
+/// The maximum number of entries by which a member may lag and still count as in step. It can catch up on this many
+/// almost immediately.
 pub const IN_STEP_ENTRIES: u64 = 1_000;
 
 mod limits {
     use std::time::Duration;
 
-    /// After this silence an empty replica takes a member's place by itself: a disk that was mounted late is there by then.
+    /// How long a member must be unresponsive before an empty replica automatically replaces it. This allows for a disk
+    /// that is mounted late.
     pub(super) const LOST: Duration = Duration::from_secs(10);
-    /// More voters make each write slower, and three of seven may fail already.
+    /// The maximum number of voters. More would slow down each write, and seven already tolerate three failures.
     pub(super) const VOTERS: usize = 7;
 }
 
-/// How a member is, as the leader sees it.
+/// The leader's view of one member's health and replication progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Where other replicas reach it.
+    /// The address at which other replicas reach the member.
     pub peer: String,
-    /// It has answered the leader lately.
+    /// Whether the member has responded to the leader recently.
     pub answers: bool,
-    /// Time since it has answered.
+    /// The time since the member last responded.
     pub silent_for: Duration,
-    /// Entries of the leader's log that it lacks, see [`behind`].
+    /// The number of the leader's log entries that the member lacks. See [`behind`].
     pub behind: u64,
-    /// It was in step one look ago.
+    /// Whether the member was responsive and nearly up to date at the previous check.
     pub was_in_step: bool,
-    /// It has all entries that the leader had one look ago.
+    /// Whether the member has all entries that the leader had at the previous check.
     pub caught_up: bool,
 }
 
-/// What a leader's log has.
+/// The range of indices in the leader's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogEnds {
-    /// The last entry that was given up, or 0.
+    /// The index of the last purged entry, or 0 if there is none.
     pub purged: u64,
-    /// The last entry, or 0.
+    /// The index of the last entry, or 0 if there is none.
     pub last: u64,
 }
 
@@ -72,45 +73,48 @@ impl LogEnds {
     }
 }
 
-/// How far a member is behind a leader with this log. One that has nothing yet is behind any leader, also where the log is so short
-/// that it would soon have it: nothing shows that entries reach it. So is one whose next entry was given up: it first needs a
-/// snapshot, which takes long where the state is large.
+/// Returns the number of entries by which a member lags the leader's `log`, given the index of its last entry.
+///
+/// Returns `u64::MAX` for a member that has no entries yet, however short the log is, because nothing shows that
+/// entries reach it. The same goes for a member whose next entry has been purged, because it first needs a snapshot,
+/// which can take a long time.
 pub fn behind(log: LogEnds, has: Option<u64>) -> u64 {
     has.filter(|has| *has > 0 && *has >= log.purged).map_or(u64::MAX, |has| log.last.saturating_sub(has))
 }
 
 impl Progress {
-    /// Whether it answers and has nearly all entries.
+    /// Returns `true` if the member responds and has nearly all entries.
     pub fn is_in_step(&self) -> bool {
         self.answers && self.behind <= IN_STEP_ENTRIES
     }
 }
 
-/// A change of the membership.
+/// A change to the cluster's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Ends a joint membership: its leader died between the two entries of a change.
+    /// Completes a joint membership whose leader died between the two entries of a change.
     Finish,
-    /// Admits an empty replica as a learner, in place of a member that was lost, if there is one.
+    /// Adds an empty replica as a learner, optionally replacing a lost member.
     Admit {
-        /// The replica.
+        /// The replica to add.
         newcomer: Member,
-        /// The member that it replaces.
+        /// The member to replace, if any.
         lost: Option<ReplicaId>,
     },
-    /// Gives learners a vote.
+    /// Promotes these learners to voters.
     Promote(BTreeSet<ReplicaId>),
     /// Removes a member.
     Remove(ReplicaId),
 }
 
-/// Voters in step beyond the majority of `voters`; `None` where they are no majority.
+/// Returns how many more voters are in step than a majority requires, or `None` if fewer than a majority are in step.
 pub fn spare(voters: &BTreeSet<ReplicaId>, progress: &BTreeMap<ReplicaId, Progress>) -> Option<usize> {
     let in_step = voters.iter().filter(|id| progress.get(*id).is_some_and(Progress::is_in_step)).count();
     in_step.checked_sub(voters.len() / 2 + 1)
 }
 
-/// The next change that the membership needs, if any. `waiting` has the empty replicas that wait for this cluster.
+/// Returns the next change that the membership needs, if any. `waiting` lists the empty replicas that are waiting to
+/// join this cluster.
 pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, waiting: &[Member]) -> Option<Change> {
     let voters = match membership.get_joint_config().as_slice() {
         [] => return None,
@@ -124,9 +128,11 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
     replacement.or_else(|| promotion(voters, membership, progress))
 }
 
-/// Promotes learners that are in step, as many at once as make the number of voters odd; all of them, if no other learner
-/// is left. So a cluster goes from one voter to three without a moment in which it needs both of two, and a learner that
-/// does not catch up holds up no others.
+/// Chooses learners to promote among those that are in step. If other learners are still behind, it keeps the number of
+/// voters odd.
+///
+/// A cluster thus grows from one voter to three without ever depending on both of two voters, and a learner that does
+/// not catch up does not block the others.
 fn promotion(
     voters: &BTreeSet<ReplicaId>,
     membership: &Membership,
@@ -145,7 +151,8 @@ fn promotion(
     (is_safe && !promoted.is_empty()).then_some(Change::Promote(promoted))
 }
 
-/// The member at this address that is lost, if the others do without it.
+/// Returns a member at the address `peer` for which `is_lost` holds, provided that the other voters have a quorum
+/// without it.
 fn find_lost(
     voters: &BTreeSet<ReplicaId>,
     progress: &BTreeMap<ReplicaId, Progress>,
@@ -157,16 +164,17 @@ fn find_lost(
     lost.find(|id| spare(&(voters - &BTreeSet::from([*id])), progress).is_some())
 }
 
-/// The change that admits an empty replica at an operator's word.
+/// Returns the change that adds an empty replica at an operator's request.
 pub fn admission(voters: &BTreeSet<ReplicaId>, progress: &BTreeMap<ReplicaId, Progress>, newcomer: Member) -> Change {
     let lost = find_lost(voters, progress, &newcomer.peer, |member| !member.answers);
     Change::Admit { newcomer, lost }
 }
 
-/// The change that removes a member at an operator's word.
+/// Returns the change that removes a member at an operator's request.
 ///
 /// # Errors
-/// What would be left; one of the voters that are out of step has to go first.
+/// Fails if fewer than a majority of the remaining voters would be in step. A lagging or unreachable voter must be
+/// removed first.
 pub fn removal(
     voters: &BTreeSet<ReplicaId>,
     progress: &BTreeMap<ReplicaId, Progress>,
@@ -181,16 +189,16 @@ pub fn removal(
     Err(QuorumAtRisk { replica: id, left: left.len(), in_step: in_step.len(), silent })
 }
 
-/// Why a voter cannot be removed.
+/// The error returned when removing a voter would leave the cluster without a working majority.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumAtRisk {
-    /// The voter.
+    /// The voter that cannot be removed.
     pub replica: ReplicaId,
-    /// How many voters would be left.
+    /// The number of voters that would remain.
     pub left: usize,
-    /// How many of them are in step.
+    /// The number of remaining voters that are responsive and up to date.
     pub in_step: usize,
-    /// Those that are not.
+    /// The remaining voters that are unreachable or lagging.
     pub silent: Vec<ReplicaId>,
 }
 

@@ -1,6 +1,6 @@
-//! Metrics that replication updates while it works; the log has metrics of its own.
+//! Metrics for Raft replication. The log has its own metrics.
 //!
-//! They are shared handles: `crate::metrics` registers clones of them.
+//! Each metric is a shared handle, and `crate::metrics` registers clones of them.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -9,22 +9,22 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::state::SnapshotDir;
 
-/// The metrics; clones share their values.
+/// Handles to the replication metrics. Clones share their values.
 #[derive(Debug, Clone)]
 pub struct RaftMetrics {
-    /// Seconds from handing a frame to openraft until it was committed and applied here.
+    /// The time in seconds from submitting a frame to openraft until it is committed and applied on this replica.
     pub commit_seconds: Histogram,
-    /// Commands that wait on this replica for their results.
+    /// The number of commands on this replica that are waiting for their results.
     pub pending: Gauge,
-    /// Seconds of building a snapshot.
+    /// The time in seconds taken to build a snapshot.
     pub snapshot_build_seconds: Histogram,
-    /// Seconds of installing one that was received.
+    /// The time in seconds taken to install a received snapshot.
     pub snapshot_install_seconds: Histogram,
-    /// Bytes of the newest snapshot's files.
+    /// The total size of the newest snapshot's files, in bytes.
     pub snapshot_bytes: Gauge,
-    /// Append streams that this leader ended because a follower did not acknowledge in time.
+    /// The number of append streams that this leader closed because a follower did not acknowledge in time.
     pub append_stalls: Counter,
-    /// Terms with a leader that this replica has seen, after the first.
+    /// The number of terms with a leader that this replica has seen, not counting the first.
     pub leader_changes: Counter,
 }
 
@@ -45,7 +45,7 @@ impl Default for RaftMetrics {
 }
 
 impl RaftMetrics {
-    /// Names the metrics in `registry`; its prefix is the caller's.
+    /// Registers the metrics in `registry`, which supplies their prefix.
     pub fn register(&self, registry: &mut Registry) {
         let commit = self.commit_seconds.clone();
         registry.register_with_unit(
@@ -90,7 +90,7 @@ impl RaftMetrics {
     }
 }
 
-/// Counts pending commands until it is dropped, also when the caller goes away.
+/// A guard that counts commands as pending until it is dropped, even if the caller is cancelled.
 pub(super) struct PendingCommands {
     gauge: Gauge,
     commands: i64,

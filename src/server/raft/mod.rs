@@ -1,4 +1,4 @@
-//! Replication: the only folder that names openraft.
+//! Raft replication. This is the only module that uses openraft.
 //!
 //! ```text
 //!   propose ──> batch ──> openraft ──> log (own database)        state: apply ──> memory ──> rows ──> sink
@@ -6,7 +6,7 @@
 //!     └─ peers <───── net ───┘  (append streams, votes, snapshots, forwarded calls)
 //! ```
 //!
-//! Never here: gRPC for clients, registry decisions.
+//! The client-facing gRPC services and the registry's decisions live outside this module.
 
 pub mod batch;
 pub mod bootstrap;
@@ -53,5 +53,5 @@ pub use view::{
 };
 pub use wall_clocks::OddClocks;
 
-/// openraft with this server's state machine.
+/// The openraft handle, specialized for this server's types and state machine.
 pub type Raft = openraft::Raft<types::TypeConfig, state::StateMachine>;

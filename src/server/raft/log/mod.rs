@@ -1,25 +1,24 @@
-//! The Raft log: what a replica has promised, on disk, in an order that survives its death.
+//! Durable storage for a replica's Raft log and vote.
 //!
-//! It has a RocksDB instance of its own, written by one thread. openraft's core submits appends, votes, truncations and
-//! purges and goes on; the thread takes all that has gathered, writes one batch, syncs once and completes the callbacks.
-//! Readers are served from memory.
+//! The log has its own RocksDB instance, written by a single thread. openraft's core submits appends, votes,
+//! truncations and purges without waiting for them. The writer thread takes all queued requests, writes them as one
+//! batch, syncs once and completes the callbacks. Reads of recent entries are served from memory.
 //!
 //! ```text
 //! core ── append, vote, … ──> queue ──> writer ──> journal, synced ──> callbacks ──> rows (RocksDB)
 //!   └── at once ──> tail <── readers                    └──> seal (how many batches must be there)
 //! ```
 //!
-//! A disk may lose or change what it was given, and RocksDB may take that for a torn tail. So groups of entries are
-//! chained, each batch carries a numbered head row, and the seal counts the synced batches; a log that does not add up
-//! does not open ([`OpenError`] says what is damaged), and its replica stays out until it is replaced.
+//! A disk may lose or corrupt data, and RocksDB may mistake that for a torn tail. To detect this, groups of entries
+//! form a hash chain, each batch writes a numbered head row, and the seal file counts the synced batches. An
+//! inconsistent log fails to open with an [`OpenError`] that describes the damage, and its replica stays down until it
+//! is replaced.
 //!
-//! Invariants
-//! * What was reported as flushed, and a vote that was saved, is there after any crash, or the log does not open.
-//! * An entry can be read from the moment `append` returns.
-//! * Any write or sync that fails ends the process.
-//! * What waits for the writer is bounded: `append` waits for room.
-//!
-//! Never here: what an entry means; timers; openraft's serde as a format.
+//! # Invariants
+//! * Flushed entries and saved votes survive any crash, or else the log fails to open.
+//! * An entry can be read as soon as `append` returns.
+//! * Any failed write or sync aborts the process.
+//! * The writer's queue is bounded: `append` waits until there is room.
 
 mod blocks;
 mod chain;
@@ -66,39 +65,41 @@ pub use self::reader::LogReader;
 pub use self::row::RowError;
 pub use self::seal::SealError;
 
-/// What may be chosen about a log; the defaults fit a replica of a million workers.
+/// Tuning options for the Raft log. The defaults suit a cluster with a million workers.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// Bytes of entries that stay in memory after they are on disk: followers that lag less read no disk.
+    /// The number of bytes of entries to keep in memory after they have been written. Followers that lag by less than
+    /// this cause no disk reads.
     pub tail_bytes: usize,
-    /// Bytes that RocksDB gathers before it makes a file of them. Entries purged before then never leave the
-    /// write-ahead log.
+    /// The size of RocksDB's write buffer in bytes. Entries that are purged before the buffer is flushed never leave
+    /// the write-ahead log.
     pub write_buffer: usize,
-    /// Bytes of the journal, if it is to be made: each half takes a full batch, and it is little for any disk.
+    /// The size of a newly created journal in bytes. Each half should hold a full batch.
     pub journal: u64,
-    /// So long RocksDB waits for batches that the journal has, to get them as one.
+    /// How long batches stay only in the journal, so that they can be written to RocksDB together.
     pub gathers_for: Duration,
-    /// For how long after the opening more of these files may gather than at other times: a start needs processors and disk for
-    /// what clients wait for.
+    /// How long after opening RocksDB may accumulate more table files than usual before compacting them. This leaves
+    /// the CPU and disk to the startup work that clients are waiting for.
     pub settles_in: Duration,
 }
 
 impl Default for LogOptions {
     fn default() -> LogOptions {
-        // A million workers are loaded, and a leader is elected, in less.
+        // This is long enough to load a million workers and elect a leader.
         let settles_in = Duration::from_secs(30);
         let gathers_for = Duration::from_millis(20);
         LogOptions { tail_bytes: 64 << 20, write_buffer: 64 << 20, journal: 12 << 20, gathers_for, settles_in }
     }
 }
 
-/// The log of one replica. Clones are the same log; it is closed when the last of them and of its readers is dropped.
+/// The Raft log of one replica. Clones share the same log, which is closed when the last clone and the last reader are
+/// dropped.
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
 }
 
-/// A cheap view of a log's writer for guards and metrics; does not keep the log open.
+/// A lightweight handle for monitoring the log's writer. It does not keep the log open.
 #[derive(Clone)]
 pub struct LogHandle {
     queue: Arc<Queue>,
@@ -119,18 +120,19 @@ struct Inner {
 }
 
 impl LogStore {
-    /// Makes an empty log in `folder`, which is absent or empty, and syncs it with the folder.
+    /// Creates an empty log in `directory`, which must be missing or empty, and syncs it to disk.
     ///
     /// # Errors
-    /// An [`OpenError`] inside, if the folder is not empty or the file system refuses; what was made by then stays.
+    /// Returns an I/O error that wraps an [`OpenError`] if the directory is not empty or a write fails. Files that were
+    /// already created are left behind.
     pub fn create(folder: &Path, identity: Identity) -> io::Result<()> {
         open::create(folder, &identity, &LogOptions::default()).map_err(io::Error::other)
     }
 
-    /// Opens and verifies the log in `folder`. Blocks for the time that reading all of it takes.
+    /// Opens and verifies the log in `directory`. Blocks until the whole log has been read.
     ///
     /// # Errors
-    /// [`OpenError`] says what is damaged; nothing was repaired.
+    /// Returns an [`OpenError`] that describes the problem. Damage is never repaired.
     pub fn open(folder: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
         let mut opened = open::open(folder, options)?;
         opened.seal.begin().map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })?;
@@ -157,7 +159,8 @@ impl LogStore {
             let thread = thread::Builder::new().name(name.to_owned()).spawn(body);
             thread.map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })
         };
-        // The seal's thread first: should the other fail to start, it has nothing to do and ends with the process.
+        // Start the seal thread first. If the writer then fails to start, the seal thread stays idle until the process
+        // exits.
         let threads = vec![spawn("log-seal", Box::new(sync_seal))?, spawn("log-writer", Box::new(|| writer.run()))?];
         let inner = Inner {
             db,
@@ -173,36 +176,36 @@ impl LogStore {
         Ok(LogStore { inner: Arc::new(inner) })
     }
 
-    /// Whose log this is.
+    /// Returns the identity of the replica that owns this log.
     pub fn identity(&self) -> Identity {
         self.inner.identity
     }
 
-    /// Whether this log never held anything: no vote, no entry, nothing purged.
+    /// Returns `true` if this log has never held a vote or an entry.
     pub fn is_empty(&self) -> bool {
         self.inner.tail.read().last().is_none() && self.inner.vote.lock().is_none()
     }
 
-    /// The highest term in which this replica has promised anything, and the index of its last entry.
+    /// Returns the term of this replica's vote and the index of its last entry. Each is 0 if there is none.
     pub fn promises(&self) -> (u64, u64) {
         let term = self.inner.vote.lock().map_or(0, |vote| vote.leader_id.term);
         (term, self.inner.tail.read().last().map_or(0, |id| id.index))
     }
 
-    /// From now on nothing is written any more, as if the process had died before the writer came to it, unless
-    /// [`LogStore::go_on`] lets it go on.
+    /// Pauses the writer until [`LogStore::resume_writer`] is called, to simulate a process that dies before its queued
+    /// requests are written.
     #[cfg(test)]
     pub(in crate::raft) fn stand_still(&self) {
         self.inner.queue.lose();
     }
 
-    /// The writer goes on after [`LogStore::stand_still`].
+    /// Resumes the writer after [`LogStore::pause_writer`].
     #[cfg(test)]
     fn go_on(&self) {
         self.inner.queue.find();
     }
 
-    /// A view for guards and metrics.
+    /// Returns a handle for monitoring the log's writer.
     pub fn handle(&self) -> LogHandle {
         let (queue, metrics) = (Arc::clone(&self.inner.queue), self.inner.metrics.clone());
         LogHandle { queue, metrics, committed_at_open: self.inner.committed_at_open }
@@ -210,20 +213,21 @@ impl LogStore {
 }
 
 impl LogHandle {
-    /// How many requests were submitted and finished.
+    /// Returns the numbers of submitted and completed write requests.
     pub fn progress(&self) -> Progress {
         self.queue.progress()
     }
 
-    /// The last index that was known to be committed when the log was opened: entries up to it may have been applied before.
+    /// Returns the last index that was known to be committed when the log was opened. Entries up to it may have been
+    /// applied in an earlier run.
     pub fn committed_at_open(&self) -> u64 {
         self.committed_at_open
     }
 
-    /// Waits until every truncation that was submitted is on disk. Costs a look where none is on its way.
+    /// Waits until every submitted truncation is on disk. Returns immediately if none is pending.
     ///
     /// # Errors
-    /// Where the log is closing.
+    /// Fails if the log is closing.
     pub async fn truncations_synced(&self) -> io::Result<()> {
         if !self.queue.truncates() {
             return Ok(());
@@ -232,12 +236,12 @@ impl LogHandle {
         self.queue.ask(Request::Sync).await
     }
 
-    /// For how long the writer has finished nothing although something waits; `None` while nothing waits.
+    /// Returns how long the writer has had pending requests without completing any, or `None` if none are pending.
     pub fn stalled_for(&self) -> Option<Duration> {
         self.queue.stalled_for()
     }
 
-    /// The log's metrics.
+    /// Returns the log's metrics.
     pub fn metrics(&self) -> &LogMetrics {
         &self.metrics
     }
@@ -259,7 +263,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.queue.close();
         for thread in self.threads.get_mut().drain(..) {
-            // A panic there is a bug that was already reported; the log is as good as its last synced batch.
+            // A panic in the thread has already been reported. The log is still valid up to its last synced batch.
             let _ = thread.join();
         }
     }
@@ -299,7 +303,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // The core waits here when the disk does not follow: what it would take on meanwhile would only gather.
+        // Apply backpressure to openraft's core if the disk cannot keep up, because further work would only pile up.
         self.inner.queue.room().await;
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut encoded = EncodedEntries::default();
@@ -330,7 +334,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// Commands in one entry.
+/// Returns the number of commands in `entry`.
 fn commands_of(entry: &Entry) -> u64 {
     match &entry.payload {
         EntryPayload::Normal(payload) => Frame::count(payload.bytes()).unwrap_or_default() as u64,

@@ -1,27 +1,27 @@
-//! Making a log and opening it again: nothing is served before everything was verified.
+//! Creates and opens the Raft log. An existing log is fully verified before anything is read from it.
 //!
 //! ```text
-//! <folder>/rows    the database, see `row` and `chain`
-//! <folder>/journal see `journal`
-//! <folder>/seal    see `seal`
-//! <folder>/spare   see `spare`
+//! <directory>/rows    the database, see `row` and `chain`
+//! <directory>/journal see `journal`
+//! <directory>/seal    see `seal`
+//! <directory>/spare   see `spare`
 //! ```
 //!
-//! RocksDB is opened in the mode that passes over damage at the end of its write-ahead log: when the power goes, what it has
-//! not synced is there in part. The journal has all of that. What this mode swallows wrongly, the seal and the chain tell.
+//! RocksDB is opened in the recovery mode that ignores damage at the end of its write-ahead log, because a power
+//! failure leaves unsynced data partly written. The journal holds all of that data. If this mode drops anything else,
+//! the seal and the chain detect it.
 //!
-//! All files here have checksums of their own, and are written in their place on btrfs, too: on a full disk the log goes on in the
-//! space that it has. Where an earlier release has made them, they are made anew.
+//! All of these files have their own checksums, so copy-on-write is disabled for them on btrfs. That lets the log keep
+//! working in its existing space on a full disk. Files that an earlier release created with copy-on-write are
+//! recreated.
 //!
-//! Each start adds a file of rows, and RocksDB would merge files just then, while clients wait for the replica. So more files
-//! may gather until the log is in use (`limits::FILES_AT_START`).
+//! Each start adds a table file, which would trigger a compaction just while clients are waiting for the replica. The
+//! compaction threshold is therefore raised during startup (`limits::STARTUP_COMPACTION_TRIGGER`).
 //!
-//! Invariants
-//! * A log that opens has every batch that the seal names, the vote of its head row, and an unbroken chain of groups from
-//!   the anchor to the head's last log id.
-//! * Opening refuses, it never repairs: what the journal adds was never missing.
-//!
-//! Never here: writing entries; the data folder's `store` file, which belongs to the node.
+//! # Invariants
+//! * A log that opens has every batch that the seal counts, the vote that its head row refers to, and an unbroken chain
+//!   of groups from the anchor to the head's last log id.
+//! * Opening rejects a damaged log and never repairs it. Replaying the journal is normal recovery, not a repair.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -47,32 +47,35 @@ use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
 use crate::steady::steadily;
 
 mod limits {
-    /// RocksDB's own text log: enough to see the last days, never a burden.
+    /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.
     pub(super) const INFO_LOG_BYTES: usize = 4 << 20;
-    /// Files of it.
+    /// The number of RocksDB diagnostic log files to keep.
     pub(super) const INFO_LOGS: usize = 3;
-    /// Write buffers: two may wait for their flush while a third fills.
+    /// The maximum number of RocksDB write buffers. Two can wait to be flushed while a third fills.
     pub(super) const WRITE_BUFFERS: i32 = 3;
-    /// Flush and compaction; a log has little of either.
+    /// The maximum number of concurrent flushes and compactions. The log needs few of either.
     pub(super) const BACKGROUND_JOBS: i32 = 2;
-    /// Files of rows that are merged into one: RocksDB's own choice. Those of purged entries go with that.
+    /// The number of level-0 files that triggers a compaction, which also drops purged entries. This is RocksDB's
+    /// default.
     pub(super) const FILES: i32 = 4;
-    /// As many while a replica starts. One that dies soon after each start leaves no more.
+    /// The number of level-0 files that triggers a compaction during startup. It also limits the files that a
+    /// crash-looping replica accumulates.
     pub(super) const FILES_AT_START: i32 = 16;
 }
 
-/// A log was not made or not opened.
+/// An error from creating or opening the Raft log.
 #[derive(Debug, Error)]
 #[error("cannot open the Raft log in {}: {problem}", folder.display())]
 pub struct OpenError {
-    /// The log's folder.
+    /// The log's directory.
     pub folder: PathBuf,
-    /// What is the matter.
+    /// The cause of the failure.
     pub problem: Problem,
 }
 
 impl OpenError {
-    /// Whether the log itself is damaged. Otherwise the system refused something, and another try may succeed.
+    /// Returns `true` if the log itself is damaged. Otherwise the cause lies in the environment, and a retry may
+    /// succeed.
     pub fn is_damage(&self) -> bool {
         match &self.problem {
             Problem::Io(_) | Problem::Occupied => false,
@@ -82,70 +85,70 @@ impl OpenError {
     }
 }
 
-/// What is the matter with a log folder.
+/// The reason why a log cannot be created or opened.
 #[derive(Debug, Error)]
 pub enum Problem {
-    /// There is no log here.
+    /// The directory contains no log.
     #[error("it is missing")]
     Missing,
-    /// There is something here already.
+    /// A log cannot be created because the directory is not empty.
     #[error("the folder is not empty")]
     Occupied,
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// RocksDB refused; most often because it found damage.
+    /// RocksDB returned an error, usually because it found corruption.
     #[error("the database does not open: {0}")]
     Database(#[from] rocksdb::Error),
-    /// RocksDB would never return from opening this file.
+    /// A file contains a corrupt record that would make RocksDB hang.
     #[error("{0}")]
     Framing(HangingRecord),
-    /// The seal says nothing.
+    /// The seal file is unreadable or invalid.
     #[error("the seal file is damaged: {0}")]
     Seal(#[from] SealError),
     /// The seal belongs to another store.
     #[error("the seal belongs to store {seal}, the database to store {database}")]
     ForeignSeal {
-        /// Store named by the seal.
+        /// The store id in the seal file.
         seal: StoreId,
-        /// Store named by the database.
+        /// The store id in the database.
         database: StoreId,
     },
-    /// Batches that were synced are gone.
+    /// Batches that had been synced to disk are missing.
     #[error(
         "the disk has lost data that it had confirmed: batch {sealed} was synced, but the last one here is {found}"
     )]
     BatchesLost {
-        /// Number in the seal.
+        /// The number of the last batch known to have been synced.
         sealed: u64,
-        /// Number in the head row.
+        /// The number of the last batch found in the database.
         found: u64,
     },
-    /// A row that must be there is not.
+    /// The named row is required but missing.
     #[error("the {0} row is missing")]
     RowMissing(&'static str),
-    /// A row is not what was written.
+    /// A metadata row is corrupt.
     #[error("the {name} row is damaged: {error}")]
     Row {
-        /// The row.
+        /// The name of the row.
         name: &'static str,
-        /// What is wrong with it.
+        /// The error from decoding the row.
         error: RowError,
     },
     /// The vote row is older or newer than the head row.
     #[error("the vote row is not the one that was written last")]
     WrongVote,
-    /// The groups do not lead from the anchor to the head's last log id.
+    /// The hash chain of entry groups does not lead from the anchor to the head row's last log id.
     #[error("the entries are damaged at index {index}: {reason}")]
     ChainBroken {
-        /// Index of the first entry in doubt.
+        /// The index of the first entry that may be damaged.
         index: u64,
-        /// Why.
+        /// A description of the inconsistency.
         reason: String,
     },
 }
 
-/// What an open log starts with.
+/// The parts of a log that has been opened and verified.
 pub(super) struct OpenLog {
     pub(super) db: DB,
     pub(super) journal: Option<Journal>,
@@ -157,7 +160,7 @@ pub(super) struct OpenLog {
     pub(super) tail: Tail,
 }
 
-/// Makes an empty log in `folder`, synced; the folder's parent is the caller's to sync.
+/// Creates and syncs an empty log in `directory`. The caller must sync the parent directory.
 pub(super) fn create(folder: &Path, identity: &Identity, options: &LogOptions) -> Result<(), OpenError> {
     try_create(folder, identity, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
 }
@@ -185,7 +188,7 @@ fn try_create(folder: &Path, identity: &Identity, options: &LogOptions) -> Resul
     Ok(())
 }
 
-/// Opens the log in `folder` and verifies it.
+/// Opens and verifies the log in `directory`.
 pub(super) fn open(folder: &Path, options: &LogOptions) -> Result<OpenLog, OpenError> {
     try_open(folder, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
 }
@@ -195,7 +198,7 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
     if !rows.try_exists()? {
         return Err(Problem::Missing);
     }
-    // On a full disk the state's database needs a part of it, too.
+    // On a full disk, leave the reserved space free after opening, because the state database needs some of it too.
     let is_full = spare::release(folder).unwrap_or(false);
     keep_in_place(&[folder, &rows]);
     seal::renew(folder);
@@ -219,7 +222,7 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
     let vote = read_vote(&db, &head)?;
     let committed = optional(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
     let (groups, tail) = walk(&db, &head, options)?;
-    // The hint may have come further than the log: it must never name an entry that is not here.
+    // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
     let committed = committed.filter(|_| tail.last().is_some());
     tracing::info!(
@@ -232,7 +235,7 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
     Ok(OpenLog { db, journal, seal, identity, chain: Chain { head, groups }, vote, committed, tail })
 }
 
-/// Has files that are made in these folders from now on written in their place. Folders in them become the same.
+/// Disables copy-on-write for the files and subdirectories that are later created in `directories`.
 fn keep_in_place(folders: &[&Path]) {
     for folder in folders {
         if let Err(error) = in_place::write_new_files_in_place(folder) {
@@ -241,14 +244,15 @@ fn keep_in_place(folders: &[&Path]) {
     }
 }
 
-/// Opens the journal, or makes it, and gives RocksDB the batches that it may lack.
+/// Opens or creates the journal, and replays into RocksDB any batches that it may lack. Returns `None` if no journal
+/// can be created.
 fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Result<Option<Journal>, Problem> {
     let (mut journal, batches) = match Journal::open(folder, store) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             match Journal::make(folder, options.journal).and_then(|()| Journal::open(folder, store)) {
                 Ok(made) => made,
                 Err(error) => {
-                    // A replica must start on a full disk, too: it may be the one that makes room.
+                    // A replica must be able to start on a full disk, because it may be needed to free space.
                     tracing::warn!(%error, "there is no journal for the Raft log, and each change takes longer");
                     return Ok(None);
                 }
@@ -269,10 +273,12 @@ fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Resu
     Ok(Some(journal))
 }
 
-/// Writes the journal's batches again. They only put and delete rows, so those that RocksDB has do no harm.
+/// Replays the journal's batches into RocksDB. Batches only put and delete rows, so replaying one that RocksDB already
+/// has is harmless.
 fn fill_holes(db: &DB, batches: &Batches) -> Result<(), Problem> {
     let found = required(db, row::HEAD, "head", Head::decode)?.number;
-    // Before a batch that is not in the journal RocksDB has synced all.
+    // Replay only the last contiguous run. A gap is a batch that bypassed the journal, and RocksDB synced all earlier
+    // batches at that point.
     let is_gap = |pair: &[(u64, Vec<u8>)]| pair[0].0 + 1 != pair[1].0;
     let run = &batches[batches.windows(2).rposition(is_gap).map_or(0, |gap| gap + 1)..];
     let (Some((first, _)), Some((last, _))) = (run.first(), run.last()) else { return Ok(()) };
@@ -304,7 +310,8 @@ fn database_options(options: &LogOptions) -> Options {
     steadily(settings)
 }
 
-/// Has files merged as soon as there are a few, and takes the room that a start on a full disk has used.
+/// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used
+/// it.
 pub(super) fn merge_as_usual(db: &DB) -> Result<(), rocksdb::Error> {
     db.path().parent().into_iter().for_each(spare::take);
     db.set_options(&[("level0_file_num_compaction_trigger", &limits::FILES.to_string())])
@@ -337,7 +344,8 @@ fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
     if row::vote_sum(&row) == head.vote_sum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
 }
 
-/// Follows the chain from the anchor to its end and checks that this is where the head row says.
+/// Follows the hash chain from the anchor and checks that it ends where the head row says. Returns the groups and the
+/// in-memory tail.
 fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
@@ -368,7 +376,7 @@ fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, 
     Ok((groups, tail))
 }
 
-/// Decodes a group's entries into `tail`; returns the index of the last.
+/// Decodes a group's entries into `tail` and returns the index of the last one.
 fn load_group(first: u64, mut bytes: Bytes, tail: &mut Tail) -> Result<u64, DecodeError> {
     let mut next = first;
     while !bytes.is_empty() {

@@ -1,19 +1,17 @@
-//! What the log is asked to do, in order, on its way to the writer thread.
+//! The queue of requests from openraft's core to the log's writer thread.
 //!
-//! openraft's core submits and goes on; the writer takes all that has gathered at once. While one sync runs the next batch
-//! fills, so batches grow with the load by themselves, without a timer. The queue also knows since when it waits: the stall
-//! guard asks it.
+//! The core submits a request and continues, and the writer takes all queued requests at once. The next batch fills
+//! while a sync is running, so batches grow with the load without any timer. The queue also tracks how long requests
+//! have been waiting, for the stall guard.
 //!
-//! What waits is bounded: openraft's core, the only one who appends, waits for room before it hands over more. That cannot
-//! deadlock, since the writer makes room by itself, and it is what should happen: a leader whose disk does not follow
-//! stops taking on proposals and, past the election timeout, stops leading; a follower stops taking on its leader's. The
-//! other requests are few and small, and follow from appends; they are counted and never wait.
+//! The queue is bounded. The core, which is the only appender, waits for room before it submits more entries. This
+//! cannot deadlock, because the writer frees room on its own. The backpressure is intended: a leader with a slow disk
+//! stops accepting proposals and loses its leadership after the election timeout, and a follower stops accepting
+//! entries. Other requests are few and small, so they count toward the limit but never wait.
 //!
-//! Invariants
-//! * Requests leave in the order in which they came.
+//! # Invariants
+//! * Requests are taken in the order in which they were submitted.
 //! * `stalled_for` is `None` exactly when no request is queued or being written.
-//!
-//! Never here: IO, deciding what belongs into one batch beyond its size.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,27 +24,27 @@ use super::chain::EncodedEntries;
 use crate::raft::types::{IoFlushed, LogId, Vote};
 
 mod limits {
-    /// Bytes that may wait or be written before the next append waits: eight of the writer's batches, more than any disk
-    /// syncs before an election, and little beside the tail, which holds the same entries.
+    /// The number of unwritten bytes above which an append waits. This is eight full batches, which is more than a disk
+    /// can sync within an election timeout, and small compared with the in-memory tail that holds the same entries.
     pub(super) const BYTES: usize = 32 << 20;
-    /// What a request costs beside its entries.
+    /// The number of bytes that each request counts for, in addition to its entries.
     pub(super) const REQUEST_BYTES: usize = 256;
 }
 
-/// Answered once what was asked is on disk.
+/// A sender that is notified once a request is on disk.
 pub(super) type Done = oneshot::Sender<Result<(), io::Error>>;
 
 /// One request to the writer.
 pub(super) enum Request {
-    /// Write entries behind the last ones; `flushed` is called once they are synced.
+    /// Appends entries to the log. `flushed` is called once they are synced.
     Append { entries: EncodedEntries, commands: u64, generation: u64, flushed: IoFlushed },
-    /// Write the vote and sync.
+    /// Writes and syncs the vote.
     Vote { vote: Vote, done: Done },
-    /// Drop what follows this id (the last entry that stays, or the last purged one).
+    /// Drops all entries after this id, which is the last entry to keep or the last purged entry.
     Truncate(Option<LogId>),
-    /// Drop everything up to and including this id.
+    /// Drops all entries up to and including this id.
     Purge(LogId),
-    /// Write nothing; sync what came before.
+    /// Syncs all earlier requests without adding any data.
     Sync(Done),
 }
 
@@ -59,21 +57,21 @@ impl Request {
     }
 }
 
-/// What the writer takes at once.
+/// The work that the writer takes from the queue for one batch.
 #[derive(Default)]
 pub(super) struct PendingWrites {
-    /// In the order in which they came.
+    /// The requests, in the order in which they were submitted.
     pub(super) requests: Vec<Request>,
-    /// The newest commit index that was noted, if one was since the last time.
+    /// The latest commit index, if it has been updated since the previous batch.
     pub(super) committed: Option<Option<LogId>>,
 }
 
-/// How far the writer has come.
+/// The numbers of submitted and completed log write requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Requests submitted since the log was opened.
+    /// The number of requests submitted since the log was opened.
     pub submitted: u64,
-    /// Requests finished since then.
+    /// The number of requests completed since the log was opened.
     pub done: u64,
 }
 
@@ -86,20 +84,20 @@ pub(super) struct Queue {
 
 struct State {
     requests: VecDeque<Request>,
-    /// Noted, and not taken yet.
+    /// The latest commit index, if the writer has not taken it yet.
     committed: Option<Option<LogId>>,
     submitted: u64,
     done: u64,
-    /// Of requests that are not finished.
+    /// The total size in bytes of all unfinished requests.
     bytes: usize,
-    /// Of those among them that the writer has taken.
+    /// The part of `bytes` that belongs to requests that the writer has already taken.
     taken_bytes: usize,
-    /// The number of the last truncation.
+    /// The sequence number of the most recent truncation request.
     truncation: u64,
-    /// When the last batch was finished, or when work came after none was left.
+    /// The time at which the last batch finished, or at which a request arrived in the idle queue.
     since: Instant,
     closed: bool,
-    /// A test lets the process "die": nothing leaves the queue any more.
+    /// Whether a test has paused the queue to simulate a crash. No requests are taken while it is paused.
     #[cfg(test)]
     lost: bool,
 }
@@ -123,7 +121,7 @@ impl Default for State {
 }
 
 impl Queue {
-    /// Puts `request` at the end.
+    /// Adds `request` to the end of the queue.
     pub(super) fn push(&self, request: Request) {
         let mut state = self.state.lock();
         if state.submitted == state.done {
@@ -139,16 +137,16 @@ impl Queue {
         self.filled.notify_one();
     }
 
-    /// Has the commit index written with whatever is written next. It follows each entry and is not awaited: a write of its
-    /// own would wake the writer once more for each.
+    /// Records the commit index to be written with the next batch. It changes after every entry and no caller waits for
+    /// it, so it does not wake the writer.
     pub(super) fn note_committed(&self, committed: Option<LogId>) {
         self.state.lock().committed = Some(committed);
     }
 
-    /// Waits until an append may be put at the end. For one caller at a time.
+    /// Waits until the queue has room for another append. Only one task may wait at a time.
     pub(super) async fn room(&self) {
         while !self.has_room() {
-            // A notice given between the look and here is kept for this wait.
+            // `Notify` stores a permit, so a notification that arrives after the check is not lost.
             self.freed.notified().await;
         }
     }
@@ -158,15 +156,15 @@ impl Queue {
         state.closed || state.bytes < limits::BYTES
     }
 
-    /// Puts a request at the end and waits for its answer.
+    /// Submits a request and waits until it is on disk.
     pub(super) async fn ask(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
         let (done, answer) = oneshot::channel();
         self.push(request(done));
         answer.await.map_err(|_| io::Error::other("the log is closing"))?
     }
 
-    /// Waits for work and takes what has gathered, up to `max_requests` and about `max_bytes`; nothing if there is none by
-    /// `until`, and `None` once the queue is closed and empty.
+    /// Waits for requests and takes up to `max_requests` of them, totaling about `max_bytes` at most. Returns an empty
+    /// batch if none arrive before `until`, and `None` once the queue is closed and empty.
     pub(super) fn take(&self, max_requests: usize, max_bytes: usize, until: Option<Instant>) -> Option<PendingWrites> {
         let mut state = self.state.lock();
         #[cfg(test)]
@@ -205,12 +203,13 @@ impl Queue {
             requests.push(request);
         }
         state.taken_bytes += bytes + requests.len() * limits::REQUEST_BYTES;
-        // Never ahead of the entries that it covers.
+        // Write the commit index only once the queue is drained, so that it never gets ahead of the entries that it
+        // covers.
         let committed = state.requests.is_empty().then(|| state.committed.take()).flatten();
         Some(PendingWrites { requests, committed })
     }
 
-    /// Notes that the requests taken, which were `count`, are finished.
+    /// Marks the `count` requests that the writer last took as finished.
     pub(super) fn finish(&self, count: usize) {
         let mut state = self.state.lock();
         state.done += count as u64;
@@ -220,40 +219,40 @@ impl Queue {
         self.freed.notify_one();
     }
 
-    /// Lets the writer end after what is queued.
+    /// Closes the queue. The writer exits after it has written the remaining requests.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.filled.notify_all();
         self.freed.notify_one();
     }
 
-    /// What is queued now or later is never written, as if the process had died before the writer came to it.
+    /// Stops handing requests to the writer, to simulate a process that dies before they are written.
     #[cfg(test)]
     pub(super) fn lose(&self) {
         self.state.lock().lost = true;
         self.filled.notify_all();
     }
 
-    /// What was queued since [`Queue::lose`] leaves the queue after all.
+    /// Resumes handing requests to the writer after [`Queue::pause`].
     #[cfg(test)]
     pub(super) fn find(&self) {
         self.state.lock().lost = false;
         self.filled.notify_all();
     }
 
-    /// Counts of requests.
+    /// Returns the numbers of submitted and completed requests.
     pub(super) fn progress(&self) -> Progress {
         let state = self.state.lock();
         Progress { submitted: state.submitted, done: state.done }
     }
 
-    /// Whether a truncation is not finished.
+    /// Returns `true` if a truncation has been submitted but not yet finished.
     pub(super) fn truncates(&self) -> bool {
         let state = self.state.lock();
         state.truncation > state.done
     }
 
-    /// For how long requests have been waiting without any being finished; `None` if none waits.
+    /// Returns how long requests have been pending without any finishing, or `None` if none are pending.
     pub(super) fn stalled_for(&self) -> Option<Duration> {
         let state = self.state.lock();
         (state.submitted > state.done).then(|| state.since.elapsed())

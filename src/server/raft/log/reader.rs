@@ -1,14 +1,12 @@
-//! Reading the log: from the tail, and from the group rows for what the tail let go of.
+//! Reads log entries from the in-memory tail, or from the database if the tail has evicted them.
 //!
-//! Only a follower that is far behind, or an apply that is, reads what the tail no longer holds; such reads leave the
-//! asynchronous threads. Between the look at the tail and the read of the rows the log may have been truncated or purged;
-//! the tail's generation and its purged id tell, and the read is done again.
+//! Evicted entries are needed only when a follower or the state machine is far behind, and they are read on a blocking
+//! thread. The log may be truncated or purged during such a read. The tail's generation and purged id reveal this, and
+//! the read is retried.
 //!
-//! Invariants
-//! * A read returns every entry of the range that the log holds, in order, without a hole; a limited one may end early, but
-//!   never returns nothing while the log has the range's first entry.
-//!
-//! Never here: writing.
+//! # Invariants
+//! * A read returns every entry of the range that the log holds, in order and without gaps. A size-limited read may end
+//!   early, but returns at least one entry if the log holds the first entry of the range.
 
 use std::fmt::Debug;
 use std::io;
@@ -27,10 +25,11 @@ use super::row;
 use crate::raft::types::{Entry, TypeConfig, Vote};
 
 mod limits {
-    /// Bytes of entries in one replicated message, and in one step of a stream: large enough for full pipes, small enough
-    /// not to hold up what shares a connection or a thread.
+    /// The maximum size in bytes of the entries in one replication message or one step of a stream. It is large enough
+    /// to saturate the network, and small enough not to delay other work on the same connection or thread.
     pub(super) const READ_BYTES: usize = 1 << 20;
-    /// Times that a read is done again because the log changed under it; it changes a few times per election.
+    /// The maximum number of attempts for a read that races with truncations or purges. The log changes this way only a
+    /// few times per election.
     pub(super) const READ_AGAIN: usize = 100;
 }
 
@@ -70,7 +69,7 @@ impl LogReader {
     }
 }
 
-/// The entries of `range` from the group rows, at most about `max_bytes` but at least one.
+/// Reads the entries of `range` from the database. Stops at about `max_bytes`, but returns at least one entry.
 fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut bytes = 0;
@@ -107,7 +106,7 @@ fn hole(range: &Range<u64>, entries: &[Entry]) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("entry {missing} of {range:?} is not in the log"))
 }
 
-/// The indices in `range`; an end beyond the last index stays open.
+/// Converts `range` to a half-open range of indices. An unbounded end becomes `u64::MAX`.
 fn indices(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -134,7 +133,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.read(start..end.max(start), limits::READ_BYTES).await
     }
 
-    /// Apply may be far behind: the range comes in steps, not as one vector.
+    /// Streams the entries in chunks instead of loading them all at once, because the state machine may be far behind.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

@@ -1,20 +1,19 @@
-//! The rows of the log's database: their keys, and the bytes of those that are not groups of entries.
+//! The keys of the rows in the log's database, and the encoding of its metadata rows.
 //!
 //! ```text
 //! "head"              number of the last batch, checksum of the vote, last purged id, anchor, last log id, chain value
 //! "vote"              the vote
-//! "committed"         the last commit index heard of; a hint, written without a sync
-//! "identity"          which replica's log this is, in which data folder
+//! "committed"         the last known commit index; a hint, written without a sync
+//! "identity"          the replica id and store id that this log belongs to
 //! "g" · first u64     a group: the entries of one batch, from index `first` on; see [`super::chain`]
 //! ```
 //!
-//! Every small row is version u8 · body · crc32 over key, version and body. RocksDB has checksums too, but its recovery
-//! may pass over what they find; ours tell a wrong row whatever the way it came here.
+//! Each metadata row consists of a version byte, the body, and a CRC32 over the key, version and body. RocksDB has its
+//! own checksums, but its recovery may skip the errors that they find. These checksums detect a corrupt row regardless
+//! of its cause.
 //!
-//! Invariants
-//! * Group keys sort by first index, and every group key sorts within ["g", "h").
-//!
-//! Never here: when a row is written, and in which batch.
+//! # Invariants
+//! * Group keys sort by their first index, and all of them are in the range `"g".."h"`.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -25,7 +24,7 @@ use super::encoding::{
 };
 use crate::raft::types::{Identity, LogId, StoreId, Vote};
 
-/// Version of all rows' bytes.
+/// The format version of all rows.
 pub(super) const FORMAT: u8 = 1;
 
 /// Key of the head row.
@@ -36,57 +35,57 @@ pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";
 /// Key of the identity row.
 pub(super) const IDENTITY: &[u8] = b"identity";
-/// Before all group keys.
+/// The inclusive lower bound of all group keys.
 pub(super) const GROUPS_BEGIN: &[u8] = b"g";
-/// After all group keys.
+/// The exclusive upper bound of all group keys.
 pub(super) const GROUPS_END: &[u8] = b"h";
 
-/// Key of the group whose first entry has index `first`.
+/// Returns the key of the group whose first entry has the index `first`.
 pub(super) fn group_key(first: u64) -> [u8; 9] {
     let mut key = [b'g'; 9];
     key[1..].copy_from_slice(&first.to_be_bytes());
     key
 }
 
-/// The first index that a group key names; `None` if it is no group key.
+/// Returns the first index of the group with this key, or `None` if it is not a group key.
 pub(super) fn group_first(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(b"g")?;
     Some(u64::from_be_bytes(digits.try_into().ok()?))
 }
 
-/// What is wrong with a row.
+/// An error from decoding a metadata row.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RowError {
-    /// Written by another version of this software.
+    /// The row has a format version that this build does not support.
     #[error("format {0} is unknown, this build knows {FORMAT}")]
     Format(u8),
-    /// The bytes changed after they were written.
+    /// The row's checksum does not match its content.
     #[error("checksum does not match")]
     Checksum,
-    /// Right checksum, but no sense: a bug of the writer.
+    /// The checksum is correct but the content cannot be decoded, which indicates a bug in the writer.
     #[error(transparent)]
     Content(#[from] DecodeError),
 }
 
-/// The row that every batch writes, which shows whether a batch was lost.
+/// The metadata row that every batch rewrites. It reveals whether a batch was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Head {
-    /// Counts the batches of this store, from 1; never reset.
+    /// The number of the last batch written to this store. It starts at 1 and is never reset.
     pub(super) number: u64,
-    /// Checksum of the vote row, 0 before the first vote.
+    /// The checksum of the vote row, or 0 before the first vote.
     pub(super) vote_sum: u32,
-    /// All entries up to this one are gone.
+    /// The id of the last purged entry.
     pub(super) purged: Option<LogId>,
-    /// Where the chain of groups begins.
+    /// The starting point of the hash chain.
     pub(super) anchor: Anchor,
-    /// Id of the last entry, or of the last purged one.
+    /// The id of the last entry, or of the last purged entry if the log is empty.
     pub(super) last: Option<LogId>,
-    /// Chain value of the last group, or the anchor's.
+    /// The chain value of the last group, or of the anchor if there are no groups.
     pub(super) chain: ChainValue,
 }
 
 impl Head {
-    /// The row's bytes.
+    /// Encodes the head row.
     pub(super) fn encode(&self) -> Vec<u8> {
         sealed(HEAD, |out| {
             out.extend_from_slice(&self.number.to_le_bytes());
@@ -99,7 +98,7 @@ impl Head {
         })
     }
 
-    /// The head of these bytes.
+    /// Decodes the head row.
     pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
         let mut body = opened(HEAD, row)?;
         let head = Head {
@@ -118,12 +117,12 @@ impl Head {
     }
 }
 
-/// The vote row's bytes.
+/// Encodes the vote row.
 pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
     sealed(VOTE, |out| put_vote(out, vote))
 }
 
-/// The vote of these bytes.
+/// Decodes the vote row.
 pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     let mut body = opened(VOTE, row)?;
     let vote = take_vote(&mut body)?;
@@ -131,19 +130,21 @@ pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     Ok(vote)
 }
 
-/// What head remembers of a vote row; never 0, which stands for "no vote yet". The row's own checksum is left out: a CRC
-/// over bytes and their CRC is the same for all of them.
+/// Returns the checksum of a vote row that is stored in the head row. It is never 0, which means that there is no vote
+/// yet.
+///
+/// The row's own checksum is excluded, because the CRC of any data followed by its CRC is a constant.
 pub(super) fn vote_sum(row: &[u8]) -> u32 {
     let content = row.split_last_chunk::<4>().map_or(row, |(content, _)| content);
     crc32fast::hash(content).max(1)
 }
 
-/// The committed row's bytes.
+/// Encodes the row that holds the last committed log id.
 pub(super) fn encode_committed(committed: Option<&LogId>) -> Vec<u8> {
     sealed(COMMITTED, |out| put_log_id(out, committed))
 }
 
-/// The committed id of these bytes.
+/// Decodes the row that holds the last committed log id.
 pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
     let mut body = opened(COMMITTED, row)?;
     let committed = take_log_id(&mut body)?;
@@ -151,7 +152,7 @@ pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
     Ok(committed)
 }
 
-/// The identity row's bytes.
+/// Encodes the identity row.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     sealed(IDENTITY, |out| {
         out.extend_from_slice(&identity.store.0.to_le_bytes());
@@ -159,7 +160,7 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     })
 }
 
-/// The identity of these bytes.
+/// Decodes the identity row.
 pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
     let mut body = opened(IDENTITY, row)?;
     let store = StoreId(take_u128(&mut body, "the store id")?);

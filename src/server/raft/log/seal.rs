@@ -1,25 +1,26 @@
-//! The seal: a small file beside the database that says how many batches must be there.
+//! The seal, a small file next to the database that records how many batches have been synced.
 //!
-//! RocksDB may take damage at the end of its write-ahead log for a torn write, drop it and open; acknowledged entries would
-//! be gone without a word. So after a batch's sync has returned, off the acknowledgement's path, its number goes into this
-//! file, and at open a head row with a lower number means that batches were lost.
+//! RocksDB may mistake damage at the end of its write-ahead log for a torn write and drop it, silently losing
+//! acknowledged entries. To detect this, each batch's number is written to the seal after the batch has been synced and
+//! acknowledged. If the head row has a lower number when the log is opened, batches were lost. The seal counts batches
+//! and not log indices, because truncation legitimately shortens a follower's log.
 //!
 //! ```text
-//! offset 0     slot: magic · store id · number · crc32        numbers are written into one slot until it was synced,
-//! offset 4096  slot: the same                                 then into the other: a torn write costs one slot only
+//! offset 0     slot: magic · store id · number · crc32        numbers go into one slot until it is synced, then into
+//! offset 4096  slot: the same                                 the other, so a torn write damages only one slot
 //! ```
 //!
-//! The file is made at its full length and synced with its folder when the log is made, so later syncs change no metadata.
-//! It is synced at most every [`SYNC_EVERY`]: a power cut may leave it that much behind, which only delays what it tells.
+//! The file is created at its full length and synced with its directory, so later syncs change no metadata. It is
+//! synced at most once per [`SYNC_INTERVAL`]. After a power failure it may lag by that much, which only delays the
+//! detection of a loss.
 //!
-//! While the log is open, numbers have the bit [`OPEN`]. 23df20b takes that for a batch that is lost, and refuses a log of which
-//! only the journal, which it does not know, may have the end.
+//! While the log is open, the stored numbers have the [`OPEN_FLAG`] bit set. Release 23df20b, which does not know about
+//! the journal, interprets that as lost batches. It therefore refuses to open a log whose last batches may exist only
+//! in the journal.
 //!
-//! Invariants
-//! * A number is written only after the batch with this number was synced.
+//! # Invariants
+//! * A batch's number is written only after that batch has been synced.
 //! * At most one slot holds unsynced bytes.
-//!
-//! Never here: log indices. A follower whose log was truncated is shorter and healthy.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -34,27 +35,28 @@ use thiserror::Error;
 use crate::failpoint;
 use crate::raft::types::StoreId;
 
-/// Rewriting the file is cheap, syncing it competes with the log's own syncs; what is sealed may lag a little.
+/// The minimum time between two syncs of the seal file. Writing the file is cheap, but syncing it competes with the
+/// log's own syncs.
 const SYNC_EVERY: Duration = Duration::from_millis(100);
 
 const OPEN: u64 = 1 << 63;
 
 const MAGIC: [u8; 8] = *b"remuda\x00\x01";
 const SLOT_BYTES: usize = 8 + 16 + 8 + 4;
-/// Distance of the slots: no disk tears two of its pages in one write.
+/// The distance between the two slots in bytes. They are in separate pages so that one torn write cannot damage both.
 const SLOT_STEP: u64 = 4096;
 const FILE_BYTES: u64 = 2 * SLOT_STEP;
 
-/// Why a seal says nothing.
+/// An error from reading the seal file.
 #[derive(Debug, Error)]
 pub enum SealError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Neither slot has its magic and checksum.
+    /// Neither slot has a valid magic number and checksum.
     #[error("neither of its two slots is valid")]
     NoValidSlot,
-    /// The slots name different stores.
+    /// The two slots contain different store ids.
     #[error("its slots name two stores, {0} and {1}")]
     TwoStores(StoreId, StoreId),
 }
@@ -65,15 +67,16 @@ pub(super) struct Seal {
     file: File,
     store: StoreId,
     number: u64,
-    /// The slot that may be overwritten: the other one is valid and synced.
+    /// The index of the slot that may be overwritten. The other slot is valid and synced.
     free: u64,
 }
 
 impl Seal {
-    /// Makes the file with `number` in its first slot, synced; the folder's sync is the caller's.
+    /// Creates and syncs the file with `number` in its first slot. The caller must sync the directory.
     pub(super) fn create(path: &Path, store: StoreId, number: u64) -> io::Result<()> {
         let file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        // Zeros, not a hole: overwriting them later needs no new blocks, not even on a full disk.
+        // Write real zeros instead of leaving a hole, so that later writes need no new blocks and succeed on a full
+        // disk.
         file.write_all_at(&[0; FILE_BYTES as usize], 0)?;
         file.write_all_at(&slot(store, number), 0)?;
         file.sync_all()
@@ -82,7 +85,7 @@ impl Seal {
     /// Opens the file and reads the highest number that a valid slot holds.
     pub(super) fn open(path: &Path) -> Result<Seal, SealError> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
-        // What was written before a kill may not be synced: after this both slots are.
+        // A killed process may have left unsynced writes, so sync both slots first.
         file.sync_data()?;
         let (a, b) = (read_slot(&file, 0)?, read_slot(&file, 1)?);
         let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN)));
@@ -96,17 +99,17 @@ impl Seal {
         Ok(Seal { file, store, number, free })
     }
 
-    /// The store that the seal belongs to.
+    /// Returns the id of the store that the seal belongs to.
     pub(super) fn store(&self) -> StoreId {
         self.store
     }
 
-    /// The number of a batch that was synced.
+    /// Returns the number of the last batch that the seal records as synced.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Notes that the log is open.
+    /// Records that the log is open.
     pub(super) fn begin(&mut self) -> io::Result<()> {
         self.write(self.number)?;
         self.file.sync_data()?;
@@ -114,7 +117,7 @@ impl Seal {
         Ok(())
     }
 
-    /// Notes that the log is closed, and whole without its journal.
+    /// Records that the log was closed cleanly and is complete without its journal.
     fn end(&mut self) -> io::Result<()> {
         for _ in 0..2 {
             self.file.write_all_at(&slot(self.store, self.number), self.free * SLOT_STEP)?;
@@ -130,13 +133,14 @@ impl Seal {
         Ok(())
     }
 
-    /// Notes that all that was written is synced: the slot written last is the valid one now.
+    /// Switches to the other slot. Call this after the slot that was last written has been synced.
     fn synced(&mut self) {
         self.free = 1 - self.free;
     }
 }
 
-/// Makes the file in `folder` anew if it is not written in its place, as the folder's new files are. Without room it stays.
+/// Recreates the seal file in `directory` if it is still copy-on-write, so that it inherits the directory's setting. On
+/// failure, the old file is kept.
 pub(super) fn renew(folder: &Path) {
     let (path, unfinished) = (folder.join("seal"), folder.join("seal.new"));
     let renewed = || -> io::Result<()> {
@@ -177,10 +181,10 @@ fn read_slot(file: &File, which: u64) -> io::Result<Option<(StoreId, u64)>> {
     Ok((bytes == slot(store, number)).then_some((store, number)))
 }
 
-/// The seal, and the thread that syncs it.
+/// Shares the seal between the log's writer thread and the thread that syncs it.
 ///
-/// The log's writer writes each number itself: that costs less than to wake another thread for it. Only syncs, which may take
-/// long, have a thread.
+/// The log's writer writes each number itself, which is cheaper than waking another thread. Only the syncs, which can
+/// be slow, run on a separate thread.
 #[derive(Debug)]
 pub(super) struct Sealer {
     state: Mutex<State>,
@@ -190,17 +194,17 @@ pub(super) struct Sealer {
 #[derive(Debug)]
 struct State {
     seal: Seal,
-    /// Of the last batch that was synced.
+    /// The number of the last log batch that was synced.
     number: u64,
-    /// The seal has bytes that are not synced.
+    /// Whether the seal file has unsynced writes.
     dirty: bool,
-    /// It is being synced, and its slots stay as they are.
+    /// Whether the seal file is being synced. Its slots must not be written meanwhile.
     syncing: bool,
     closed: bool,
 }
 
 impl State {
-    /// Brings the seal up to the last number, unless it is being synced.
+    /// Writes the latest batch number to the seal, unless a sync is in progress.
     fn write(&mut self) -> io::Result<()> {
         if self.syncing || self.number <= self.seal.number() {
             return Ok(());
@@ -220,10 +224,10 @@ impl Sealer {
         Self { state: Mutex::new(state), changed: Condvar::new() }
     }
 
-    /// Notes that the batch `number`, and so all before it, was synced.
+    /// Records that the batch `number` and all earlier batches have been synced.
     ///
     /// # Errors
-    /// A failed write; the file's content is unknown then.
+    /// Fails if the write fails, which leaves the file's content unknown.
     pub(super) fn publish(&self, number: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         let was_dirty = state.dirty;
@@ -235,16 +239,16 @@ impl Sealer {
         Ok(())
     }
 
-    /// Lets the thread end once the last number is written and synced.
+    /// Tells the sync thread to exit once the last number has been written and synced.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.changed.notify_one();
     }
 
-    /// Syncs what is written, at most every [`SYNC_EVERY`], until closed. The body of the thread.
+    /// Runs the sync thread, which syncs the seal at most once per [`SYNC_INTERVAL`] until it is closed.
     ///
     /// # Errors
-    /// The first failed write or sync; the file's content is unknown then.
+    /// Returns the first failed write or sync, which leaves the file's content unknown.
     pub(super) fn run(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         let file = state.seal.file.try_clone()?;
@@ -263,7 +267,7 @@ impl Sealer {
             (state.dirty, state.syncing) = (false, false);
             failpoint::hit("log.seal.after_sync");
             due = Instant::now() + SYNC_EVERY;
-            // What was published meanwhile.
+            // Write any number that was published during the sync.
             state.write()?;
         }
     }

@@ -1,8 +1,8 @@
-//! Room for a start on a full disk: RocksDB makes some files anew each time that it opens a database.
+//! Reserves disk space so that a replica can start on a full disk. RocksDB creates some new files each time it opens a
+//! database.
 //!
-//! A file holds the room. A start on a full disk gives it up, and takes what is left of it again once the replica is in use.
-//!
-//! Never here: how the log goes on in the space that it has; see `journal`.
+//! A spare file holds the space. A start on a full disk deletes the file, and reserves whatever is left once the
+//! replica is running.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,32 +10,34 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
-/// The least that is of use, as a part of the most.
+/// The smallest useful reservation is the full reservation divided by this number.
 const LEAST: u64 = 16;
 
 fn path(folder: &Path) -> PathBuf {
     folder.join("spare")
 }
 
-/// As much as the journal takes: what the databases write at a start, with the entries that are in no file of rows yet.
+/// Returns the size of a full reservation, which is the size of the journal. That covers what the databases write at
+/// startup, including entries that are not yet in a table file.
 fn most(folder: &Path) -> io::Result<u64> {
     Ok(fs::metadata(folder.join("journal"))?.len())
 }
 
-/// Gives the room up if there is little else. Whether it did.
+/// Deletes the spare file if the disk is nearly full. Returns `true` if it was deleted.
 pub(super) fn release(folder: &Path) -> io::Result<bool> {
     let disk = statvfs(folder)?;
     let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= most(folder)?;
     if has_room || fs::remove_file(path(folder)).is_err() {
         return Ok(false);
     }
-    // Some file systems count it as free only then.
+    // Some file systems report the space as free only after a sync.
     syncfs(File::open(folder)?)?;
     tracing::warn!(folder = %folder.display(), "the disk is full: this start takes the room that was kept for it");
     Ok(true)
 }
 
-/// Takes the room, as much as there is, unless there is some already. Without it only a start on a full disk fails.
+/// Reserves as much space as possible, unless the spare file already exists. Errors are ignored, because the
+/// reservation only matters for a start on a full disk.
 pub(super) fn take(folder: &Path) {
     let (path, Ok(most)) = (path(folder), most(folder)) else { return };
     if path.exists() {

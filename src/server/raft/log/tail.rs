@@ -1,20 +1,19 @@
-//! The log's newest entries in memory: what replication and apply read.
+//! An in-memory cache of the newest log entries, from which replication and the state machine read.
 //!
-//! Every entry is read three times soon after it was appended (two followers and apply); none of these reads may touch the
-//! database. The tail follows `append`, `truncate` and `purge` at once, before the writer thread has seen them, so an entry
-//! can be read the moment `append` returns. Entries leave it from the front when they are on disk and the tail is above its
-//! byte limit; what lies before the tail is read from the group rows.
+//! Each entry is read about three times soon after it is appended (for two followers and the state machine), and none
+//! of these reads should touch the database. The tail reflects `append`, `truncate` and `purge` immediately, before the
+//! writer thread sees them, so an entry can be read as soon as `append` returns. The oldest entries are evicted once
+//! they are on disk and the tail exceeds its size limit. Older entries are read from the group rows.
 //!
 //! ```text
 //! purged │ only on disk  │ tail: in memory, maybe also on disk │ next append
 //!        └ start         └ first                               └ last + 1
 //! ```
 //!
-//! Invariants
-//! * An entry leaves the tail by eviction only after RocksDB has the batch that holds it.
-//! * `generation` grows with every truncation: an index read from disk under an older one may be of a dropped entry.
-//!
-//! Never here: IO.
+//! # Invariants
+//! * An entry is evicted only after RocksDB has the batch that contains it.
+//! * `generation` increases with every truncation. An entry read from disk under an older generation may since have
+//!   been dropped.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -22,24 +21,24 @@ use std::ops::Range;
 use super::encoding::entry_size;
 use crate::raft::types::{Entry, LogId};
 
-/// The entries of a range that the tail holds, and where to look for the rest.
+/// The result of looking up a range in the tail: the cached entries, and the indices that must be read from disk.
 #[derive(Debug)]
 pub(super) struct TailRead {
-    /// Indices of the range that only the database holds; they come before `entries`.
+    /// The indices of the range that only the database holds. They come before `entries`.
     pub(super) cold: Range<u64>,
-    /// The rest of the range, as far as the byte limit allows; empty if the cold part alone reaches it.
+    /// The cached entries of the range, up to the size limit.
     pub(super) entries: Vec<Entry>,
-    /// The tail's generation at this moment.
+    /// The tail's generation at the time of the lookup.
     pub(super) generation: u64,
 }
 
-/// See the module.
+/// The newest log entries, cached in memory.
 #[derive(Debug)]
 pub(super) struct Tail {
     entries: VecDeque<Entry>,
-    /// Index of the first entry in memory, or of the next one to come.
+    /// The index of the first entry in memory, or of the next entry to be appended if there is none.
     first: u64,
-    /// Index of the first entry of the log, on disk or in memory; `first` if there is none.
+    /// The index of the first entry in the log, on disk or in memory. Equals `first` if the log is empty.
     start: u64,
     bytes: usize,
     limit: usize,
@@ -49,29 +48,31 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// The tail of an empty log that was purged up to `purged`; it keeps about `limit` bytes of written entries.
+    /// Creates the tail of an empty log that has been purged up to `purged`. It keeps about `limit` bytes of written
+    /// entries.
     pub(super) fn new(purged: Option<LogId>, limit: usize) -> Tail {
         let first = purged.map_or(0, |id| id.index + 1);
         let entries = VecDeque::new();
         Tail { entries, first, start: first, bytes: 0, limit, purged, last: purged, generation: 0 }
     }
 
-    /// Id of the last purged entry.
+    /// Returns the id of the last purged entry.
     pub(super) fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
-    /// Id of the last entry, or of the last purged one if there is none.
+    /// Returns the id of the last entry, or of the last purged entry if the log is empty.
     pub(super) fn last(&self) -> Option<LogId> {
         self.last
     }
 
-    /// Counts truncations.
+    /// Returns the number of truncations so far.
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Adds `entry` behind the last one. An empty log that was never purged may begin anywhere.
+    /// Appends `entry`, which must directly follow the last entry. An empty log that was never purged may begin at any
+    /// index.
     pub(super) fn push(&mut self, entry: Entry) {
         let index = entry.log_id.index;
         if self.last.is_none() {
@@ -84,7 +85,7 @@ impl Tail {
         self.entries.push_back(entry);
     }
 
-    /// Drops everything after `keep`; returns the new last id, or `None` if there was nothing to drop.
+    /// Drops all entries after `keep`. Returns the new last id, or `None` if there was nothing to drop.
     pub(super) fn truncate(&mut self, keep: Option<LogId>) -> Option<Option<LogId>> {
         let last = if keep.is_none_or(|id| id.index < self.start) { self.purged } else { keep };
         if self.last.map(|id| id.index) <= last.map(|id| id.index) {
@@ -101,7 +102,7 @@ impl Tail {
         Some(last)
     }
 
-    /// Drops everything up to and including `upto`; false if that was purged before.
+    /// Drops all entries up to and including `upto`. Returns `false` if they were already purged.
     pub(super) fn purge(&mut self, upto: LogId) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return false;
@@ -118,7 +119,7 @@ impl Tail {
         true
     }
 
-    /// Lets go of entries up to `written`, oldest first, while above the byte limit.
+    /// Evicts the oldest entries, up to the index `written`, while the tail exceeds its size limit.
     pub(super) fn evict(&mut self, written: u64) {
         while self.bytes > self.limit && self.entries.front().is_some_and(|entry| entry.log_id.index <= written) {
             self.pop_front();
@@ -132,7 +133,8 @@ impl Tail {
         }
     }
 
-    /// The entries of `range` that the log has, at most about `max_bytes` but at least one of them.
+    /// Looks up the entries of `range`. Stops at about `max_bytes`, but includes at least one cached entry if there is
+    /// one.
     pub(super) fn find(&self, range: Range<u64>, max_bytes: usize) -> TailRead {
         let end = range.end.min(self.first + self.entries.len() as u64);
         let begin = range.start.max(self.start);
@@ -217,7 +219,7 @@ mod tests {
         let (mut purged, mut cut) = (whole(), whole());
         purged.purge(log_id(1, 20));
         cut.truncate(Some(log_id(1, 5)));
-        // openraft looks at this in debug builds only.
+        // The tail must check this itself, because openraft does so only in debug builds.
         for (mut tail, next) in [(whole(), 8), (purged, 21), (cut, 6)] {
             for index in [next - 1, next + 1] {
                 let entry = Entry { log_id: log_id(2, index), payload: EntryPayload::Blank };

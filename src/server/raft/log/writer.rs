@@ -1,21 +1,21 @@
-//! The one thread that writes the log.
+//! The single thread that writes the Raft log.
 //!
-//! It takes all requests that have queued, makes one write batch of them, writes it, syncs once if anyone waits for the
-//! disk, and then completes the callbacks, newest first: openraft keeps only the highest, so the older ones cost nothing.
+//! It takes all queued requests, writes them as one batch, syncs once if any caller is waiting for the disk, and then
+//! completes the callbacks. Callbacks complete newest first, because openraft keeps only the highest, which makes the
+//! older ones free.
 //!
 //! ```text
 //! queue ──drain──> draft ──> write ──> sync ──> callbacks ──> seal
 //!                                                   └── later ──> RocksDB ──> tail evicts
 //! ```
 //!
-//! A write or sync that failed leaves the disk in an unknown state, and Linux may report success the next time with the
-//! pages gone. So there is no next time: the process aborts, and the log is verified when it is opened again.
+//! A failed write or sync leaves the disk in an unknown state, and Linux may report success for a retry even though the
+//! pages were dropped. The process therefore aborts instead of retrying, and the log is verified when it is next
+//! opened.
 //!
-//! Invariants
-//! * A callback is completed only after a sync that followed its write has returned.
-//! * Requests are written in queue order: a vote is on disk before the entries that follow it.
-//!
-//! Never here: deciding what to write; a second writer.
+//! # Invariants
+//! * A callback completes only after its data has been written and synced.
+//! * Requests are written in queue order, so a vote is on disk before the entries that follow it.
 
 use std::fmt::Display;
 use std::io;
@@ -35,13 +35,15 @@ use crate::failpoint;
 use crate::raft::types::IoFlushed;
 
 mod limits {
-    /// Requests in one batch: far more than 64 clients submit during one sync, and the callbacks stay a short loop.
+    /// The maximum number of requests in one batch. It is far more than 64 clients submit during one sync, yet keeps
+    /// the callback loop short.
     pub(super) const BATCH_REQUESTS: usize = 4096;
-    /// Bytes of entries in one batch: one group row, which a reader decodes as a whole.
+    /// The maximum size of the entries in one batch, in bytes. A batch becomes one group row, which a reader must
+    /// decode as a whole.
     pub(super) const BATCH_BYTES: usize = 4 << 20;
 }
 
-/// Everything the thread works with.
+/// The state of the log's writer thread.
 pub(super) struct Writer {
     pub(super) db: Arc<DB>,
     pub(super) disk: Disk,
@@ -50,18 +52,19 @@ pub(super) struct Writer {
     pub(super) tail: Arc<parking_lot::RwLock<Tail>>,
     pub(super) sealer: Arc<Sealer>,
     pub(super) metrics: LogMetrics,
-    /// When the files are to be merged as at other times; `None` once they are.
+    /// The time at which to restore the normal compaction threshold, or `None` once that is done.
     pub(super) settled_at: Option<Instant>,
-    /// The last entry that was written, and the tail's generation at that time, until RocksDB has it.
+    /// The index of the last written entry that RocksDB does not have yet, and the tail's generation when it was
+    /// appended.
     pub(super) unevicted: Option<(u64, u64)>,
 }
 
-/// What one batch holds and who waits for it.
+/// A summary of one batch's contents, with the callbacks that are waiting for it.
 #[derive(Default)]
 struct Load {
     flushed: Vec<IoFlushed>,
     done: Vec<Done>,
-    /// Index of the last appended entry and the tail's generation at that time.
+    /// The index of the last appended entry, and the tail's generation when it was appended.
     appended: Option<(u64, u64)>,
     entries: u64,
     commands: u64,
@@ -74,13 +77,14 @@ struct Load {
 
 impl Load {
     fn needs_sync(&self) -> bool {
-        // A truncation too: the state must not get ahead of it on disk, see `LogHandle::truncations_synced`.
+        // Truncations are synced too, so that the state never gets ahead of them on disk. See
+        // `LogHandle::truncations_synced`.
         !self.flushed.is_empty() || !self.done.is_empty() || self.truncate
     }
 }
 
 impl Writer {
-    /// Writes until the queue is closed and empty. The body of the thread.
+    /// Runs the writer thread until the queue is closed and empty.
     pub(super) fn run(mut self) {
         while let Some(taken) = self.queue.take(limits::BATCH_REQUESTS, limits::BATCH_BYTES, self.disk.due()) {
             let count = taken.requests.len();
@@ -100,7 +104,8 @@ impl Writer {
         self.sealer.close();
     }
 
-    /// Ends the time after the opening in which more files may gather. Costs some milliseconds, once.
+    /// Restores the normal compaction threshold once the startup period is over. This happens once and takes a few
+    /// milliseconds.
     fn settle(&mut self) {
         if self.settled_at.is_some_and(|at| at <= Instant::now()) {
             self.settled_at = None;
@@ -112,7 +117,7 @@ impl Writer {
 
     fn write_batch(&mut self, PendingWrites { requests, committed }: PendingWrites) {
         if requests.iter().any(|request| matches!(request, Request::Truncate(_))) {
-            // It reads the group that it cuts.
+            // A truncation reads the group that it splits from RocksDB, so flush first.
             self.flush_to_rocksdb();
         }
         let mut load = Load::default();
@@ -146,7 +151,8 @@ impl Writer {
         }
     }
 
-    /// Gives RocksDB what it is yet to get. From then on readers find it there.
+    /// Writes the buffered batches to RocksDB, where readers can find them, and evicts their entries from the tail if
+    /// it is too large.
     fn flush_to_rocksdb(&mut self) {
         failpoint::hit("log.rows.before_write");
         if let Err(error) = self.disk.flush_to_rocksdb() {
@@ -165,7 +171,7 @@ impl Writer {
 
     fn write(&mut self, number: u64, batch: WriteBatch) -> Written {
         let began = Instant::now();
-        // The write and its sync are two calls, so that a test can die between them.
+        // Writing and syncing are separate calls, so that a test can crash the process between them.
         let result = if failpoint::fails("log.write") {
             Err(io::Error::other("failpoint log.write"))
         } else {
@@ -200,7 +206,7 @@ impl Writer {
     }
 }
 
-/// Moves one request into the batch, and who waits for it into the load.
+/// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
 fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
@@ -236,7 +242,7 @@ fn complete(load: Load) {
         flushed.io_completed(Ok(()));
     }
     for done in load.done.into_iter().rev() {
-        // The caller may have gone; the row is written all the same.
+        // The send fails only if the caller has stopped waiting. The row has been written regardless.
         let _ = done.send(Ok(()));
     }
     if append {
@@ -286,7 +292,7 @@ fn pass_after_sync(load: &Load) {
     }
 }
 
-/// Ends the process: what is on disk is unknown, so no write may be acknowledged.
+/// Logs the error and aborts the process. The state of the disk is unknown, so no further write may be acknowledged.
 pub(super) fn abort(what: &str, error: &dyn Display) -> ! {
     tracing::error!(%error, "{what}: this replica stops");
     remuda_daemon::log::abort()

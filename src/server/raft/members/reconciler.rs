@@ -1,9 +1,7 @@
-//! Looks at the members each second, on the leader, and makes the change that they need.
+//! The leader's task that checks the members every second and applies the membership changes that they need.
 //!
-//! openraft proposes the second entry of a change in the caller's future. One that is given up leaves a joint membership,
-//! which the next look finishes, on this leader or on another.
-//!
-//! Never here: which change is needed (`members`).
+//! openraft proposes the second entry of a change from the caller's future. A change that is abandoned therefore leaves
+//! a joint membership, which the next check completes, on this leader or a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,57 +20,59 @@ use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
 use crate::ticks;
 
-/// Between two looks.
+/// The interval between two checks of the members.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A member that has answered within this time is reachable, or within the leader's lease where that is longer.
+/// A member counts as reachable if it has responded within this time, or within the leader lease if that is longer.
 const ANSWERED: Duration = Duration::from_secs(1);
-/// A change that takes longer is given up: a leader that was deposed may never get an answer.
+/// How long to wait for a membership change to commit. A deposed leader may never get a response.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
-/// The feature level from which the membership may change: from there on the voters on digests follow it.
+/// The lowest feature level that allows membership changes. From this level on, the voters in digest comparisons follow
+/// the membership.
 pub(super) const LEVEL: u32 = 2;
 
-/// The leader's part in changes of the membership.
+/// The state that the leader keeps for membership changes.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Reconciler {
-    /// Held while the membership is changed: changes follow each other.
+    /// The results of the previous check. The lock is held during a change, so that changes never overlap.
     pub(super) last: tokio::sync::Mutex<LastLook>,
-    /// The empty replicas that waited at the last look.
+    /// The empty replicas that were waiting to join at the previous check.
     waiting: parking_lot::Mutex<Vec<Member>>,
 }
 
-/// What the leader remembers of its last look.
+/// The information that the leader keeps from its previous check of the members.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct LastLook {
     term: u64,
-    /// When each member was looked at first in this term: one that never answers has been silent since then.
+    /// The time at which each member was first checked in this term. A member that has never responded counts as silent
+    /// since then.
     since: BTreeMap<ReplicaId, Instant>,
     in_step: BTreeSet<ReplicaId>,
-    /// Where the log ended; `None` before the first look.
+    /// The index of the leader's last entry at the previous check, or `None` before the first check.
     last_log: Option<u64>,
 }
 
-/// The members at one moment.
+/// A snapshot of the membership and of each member's progress.
 pub(super) struct MembersView {
     pub(super) membership: StoredMembership,
     pub(super) progress: BTreeMap<ReplicaId, Progress>,
-    /// What the leader's log has.
+    /// The range of indices in the leader's log.
     log: LogEnds,
 }
 
 impl MembersView {
-    /// Those who vote, once a joint membership is finished.
+    /// Returns the voters. During a joint membership, these are the voters after the change.
     pub(super) fn voters(&self) -> BTreeSet<ReplicaId> {
         self.membership.get_joint_config().last().cloned().unwrap_or_default()
     }
 
-    /// The number of the member with this store.
+    /// Returns the replica id of the member with the given store id.
     pub(super) fn number_of(&self, store_id: &str) -> Option<ReplicaId> {
         let mut members = self.membership.nodes();
         members.find(|(_, member)| member.store_id.to_string() == store_id).map(|(id, _)| *id)
     }
 }
 
-/// Looks after the members until the node stops.
+/// Reconciles the membership periodically until the node stops.
 pub(in crate::raft) async fn run(node: Node) {
     let reconciling = async {
         let (mut ticks, mut votes) = (ticks::every(LOOK_EVERY), false);
@@ -92,17 +92,19 @@ pub(in crate::raft) async fn run(node: Node) {
 }
 
 impl Node {
-    /// The peer endpoints of the empty replicas that wait until they are admitted; none where this replica does not lead.
+    /// Returns the peer endpoints of the empty replicas that are waiting to be admitted. The list is empty unless this
+    /// replica is the leader.
     pub fn waiting(&self) -> Vec<String> {
         self.inner.reconciler.waiting.lock().iter().map(|waiting| waiting.peer.clone()).collect()
     }
 
-    /// Addresses in `cluster` at which a replica of another cluster answers.
+    /// Returns the addresses in the `cluster` setting at which a replica of a different cluster responds.
     pub fn other_clusters(&self) -> Vec<String> {
         self.parties().addresses().foreign()
     }
 
-    /// What the cluster has of a caller, if this replica leads and is sure of it.
+    /// Returns the caller's membership status and acknowledged log index, or `None` unless this replica is a leader
+    /// with a quorum.
     pub(in crate::raft) fn standing_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         let metrics = self.raft().metrics().borrow_watched().clone();
@@ -110,7 +112,7 @@ impl Node {
             let member = membership.get_node(&caller.replica_id);
             member.is_some_and(|member| member.store_id.to_string() == caller.store_id)
         };
-        // A removal that is not committed yet may be undone.
+        // Check the committed membership too, because an uncommitted removal may be rolled back.
         let is_member = names(&metrics.membership_config) || names(&metrics.committed_membership_config);
         let acknowledged =
             metrics.replication.as_ref().and_then(|known| known.get(&caller.replica_id).copied().flatten());
@@ -118,12 +120,13 @@ impl Node {
         Some(peer::Standing { term, is_member, acknowledged })
     }
 
-    /// Whether this replica has a vote.
+    /// Returns `true` if this replica is a voter.
     pub fn votes(&self) -> bool {
         self.voters().contains(&self.replica_id())
     }
 
-    /// Deletes what this replica had as a former member: it has a copy of everything again.
+    /// Deletes the data that this replica kept from an earlier membership. It is no longer needed once the replica is a
+    /// voter again.
     async fn delete_removed(&self) {
         let node = self.clone();
         let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
@@ -157,8 +160,8 @@ impl Node {
         }
     }
 
-    /// Asks the members how they are, before a change that counts on them: their last heartbeats may be a second old, and a new
-    /// leader has not heard yet what each of them has.
+    /// Updates `view` by querying each member directly, before a change that depends on them. Their last heartbeats may
+    /// be a second old, and a new leader does not know their progress yet.
     pub(super) async fn check_answers(&self, look: &mut MembersView) {
         for (id, _, status) in self.cluster().await {
             let Some(member) = look.progress.get_mut(&id.0) else { continue };
@@ -169,13 +172,13 @@ impl Node {
         }
     }
 
-    /// How each member is; `None` where this replica does not lead, or is not sure of its quorum.
+    /// Returns the progress of each member, or `None` unless this replica is a leader with a quorum.
     pub(super) async fn look_at_members(&self, last: &mut LastLook) -> Option<MembersView> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         if last.term != term {
             *last = LastLook { term, ..LastLook::default() };
         }
-        // Metrics may be older than a change that was just made.
+        // Read the membership from Raft's state, because the metrics may not reflect a recent change yet.
         let effective =
             self.raft().with_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
         let membership = effective.await.ok()?;
@@ -204,7 +207,8 @@ impl Node {
         Some(MembersView { membership, progress, log })
     }
 
-    /// The empty replicas that wait for this cluster and know its feature level, of those that have called lately.
+    /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
+    /// feature level.
     async fn find_waiting(&self, look: &MembersView, level: u32) -> Vec<Member> {
         let (me, cluster) = (&self.inner.introduction, self.cluster_id());
         let callers = self.parties().addresses().strangers();
@@ -212,17 +216,18 @@ impl Node {
         let waiting = callers.iter().zip(answers).filter_map(|(endpoint, answer)| {
             let answer = answer.ok()?;
             let waits = answer.empty && answer.cluster_id == cluster && answer.feature_level_max >= level;
-            // Another machine may have the address by now.
+            // Another machine may have taken over the address since the call.
             let is_there = answer.peer_endpoint == *endpoint;
             (waits && is_there && look.number_of(&answer.store_id).is_none()).then(|| newcomer(answer))?
         });
         waiting.collect()
     }
 
-    /// Changes `membership` and waits until that is in force; the number of the replica that was admitted, if one was.
+    /// Applies `change` to `membership` and waits until it takes effect. Returns the id of the admitted replica, if the
+    /// change added one.
     ///
     /// # Errors
-    /// Why it is not certain. The change may still happen, or be half done.
+    /// Fails if the outcome is unknown. The change may still take effect, or may be half complete.
     pub(super) async fn change_members(
         &self,
         membership: &StoredMembership,
@@ -253,14 +258,15 @@ impl Node {
         }
     }
 
-    /// A number that no replica ever had. It follows from the index of an entry that is written for it.
+    /// Returns a replica id that has never been used, derived from the index of a log entry that is written for this
+    /// purpose.
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
         loop {
             let deadline = Instant::now() + CHANGE_WITHIN;
             let mut written = self.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await;
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;
-            // People may have given a founder a number as large.
+            // An operator may have given a founder an id in this range.
             if membership.get_node(&id).is_none() && !self.parties().addresses().lists(id) {
                 return Ok(id);
             }
@@ -268,7 +274,7 @@ impl Node {
     }
 }
 
-/// An empty replica as the member that it is to be.
+/// Builds the membership record for an empty replica from its `Identify` response.
 pub(super) fn newcomer(answer: peer::IdentifyResponse) -> Option<Member> {
     let store_id = answer.store_id.parse().ok()?;
     Some(Member { peer: answer.peer_endpoint, client: answer.client_endpoint, store_id })

@@ -1,6 +1,4 @@
-//! What operators ask for: replicas added and removed. Both may be asked for again.
-//!
-//! Never here: gRPC codes.
+//! Handles operator requests to add and remove replicas. Both operations are safe to retry.
 
 use std::time::{Duration, Instant};
 
@@ -14,87 +12,88 @@ use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member};
 use crate::raft::view::TransferError;
 
-/// A replica that has just been started answers, and has found its cluster, within this time.
+/// How long to wait for a newly started replica to respond and find its cluster.
 const STARTS_WITHIN: Duration = Duration::from_secs(3);
-/// Between two questions to it.
+/// The interval between `Identify` calls to a replica that is starting.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Why a member was not added or removed. But for the last two nothing was done.
+/// An error from adding or removing a member. Except for `Transfer` and `Unknown`, nothing was changed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum MembershipError {
-    /// This replica does not lead, or is not sure that it does.
+    /// This replica is not the leader, or cannot confirm that it is.
     #[error("this replica does not lead")]
     NotLeader,
-    /// The state's feature level is too low.
+    /// The cluster's feature level is too low for membership changes.
     #[error("members can be changed from feature level {level} on, and the cluster is at {0}", level = LEVEL)]
     UpgradeUnfinished(u32),
-    /// A voter knows no other replica.
+    /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
         "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would found a second \
          cluster. Add {line:?} to it, restart the replica, and repeat this command"
     )]
     FoundsAlone {
-        /// The voter.
+        /// The id of the voter.
         replica: u64,
-        /// What its settings lack.
+        /// The entry to add to the voter's `cluster` setting.
         line: String,
     },
-    /// A newcomer cannot be reached, or does not reach this cluster.
+    /// The new replica cannot be reached, or has not found this cluster.
     #[error("{endpoint} cannot be added: {reason}")]
     Unreachable {
-        /// Its peer endpoint.
+        /// The peer endpoint of the new replica.
         endpoint: String,
-        /// What was found.
+        /// A description of the problem.
         reason: String,
     },
-    /// A newcomer has data.
+    /// The new replica already has data.
     #[error(
         "{endpoint} has data, of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
          replica replica.old` in its `data_dir`, and start it again"
     )]
     NotEmpty {
-        /// Its peer endpoint.
+        /// The peer endpoint of the new replica.
         endpoint: String,
-        /// Its number.
+        /// The replica id in its existing data.
         replica: u64,
-        /// Its cluster.
+        /// The cluster id in its existing data.
         cluster: String,
     },
-    /// A newcomer's release does not know the state's feature level.
+    /// The new replica runs a release that does not support the cluster's feature level.
     #[error("{endpoint} knows feature levels up to {known}, and the cluster is at {level}: upgrade it first")]
     TooOld {
-        /// Its peer endpoint.
+        /// The peer endpoint of the new replica.
         endpoint: String,
-        /// What it knows.
+        /// The highest feature level that the new replica supports.
         known: u32,
-        /// What it would have to know.
+        /// The cluster's current feature level.
         level: u32,
     },
-    /// There would be too many.
+    /// The cluster would have this many members, which exceeds the limit.
     #[error("the cluster would have {0} members, and {most} is the most", most = limits::VOTERS)]
     TooMany(usize),
-    /// Too few voters would be in step.
+    /// The removal would leave too few responsive, up-to-date voters for a majority.
     #[error("{0}")]
     QuorumAtRisk(QuorumAtRisk),
-    /// The leader was to be removed, and no other replica takes over.
+    /// The member to remove is the leader, and transferring its leadership failed.
     #[error("the leader cannot be removed: {0}")]
     Transfer(TransferError),
-    /// It was proposed, and may yet happen.
+    /// The change was proposed and may still take effect.
     #[error("the membership may not have changed: {0}")]
     Unknown(String),
 }
 
-/// Who is at an endpoint that is to be added.
+/// The replica found at an endpoint that an operator wants to add.
 enum Candidate {
     Member(u64),
     Newcomer(Member),
 }
 
 impl Node {
-    /// Admits the empty replicas at these peer endpoints, and gives their numbers. They vote once they are in step.
+    /// Adds the empty replicas at these peer endpoints and returns their ids. They become voters once they have caught
+    /// up.
     ///
     /// # Errors
-    /// [`MembershipError`].
+    /// See [`MembershipError`].
     pub async fn add_replicas(&self, endpoints: &[String]) -> Result<Vec<ReplicaId>, MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
         let mut look = self.look_whole(&mut last).await?;
@@ -119,7 +118,7 @@ impl Node {
             let id = match found {
                 Candidate::Member(id) => id,
                 Candidate::Newcomer(member) => match look.number_of(&member.store_id.to_string()) {
-                    // It was named twice.
+                    // The same replica was listed twice.
                     Some(id) => id,
                     None => {
                         let admitted = self.change_members(&look.membership, changes(&look, &member)).await;
@@ -134,10 +133,11 @@ impl Node {
         Ok(ids)
     }
 
-    /// Removes a member. A leader that is to go hands over first, and its successor has to be asked.
+    /// Removes a member. If that member is the leader, it transfers leadership instead, and the caller must retry on
+    /// the new leader.
     ///
     /// # Errors
-    /// [`MembershipError`].
+    /// See [`MembershipError`].
     pub async fn remove_replica(&self, id: ReplicaId, deadline: Instant) -> Result<(), MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
         let mut look = self.look_whole(&mut last).await?;
@@ -154,7 +154,7 @@ impl Node {
         Ok(())
     }
 
-    /// Looks at the members, after a change that is half done was finished.
+    /// Completes any half-finished membership change, then returns the progress of the members.
     async fn look_whole(&self, last: &mut LastLook) -> Result<MembersView, MembershipError> {
         let look = self.look_at_members(last).await.ok_or(MembershipError::NotLeader)?;
         let level = self.read_blocking(|state| state.feature_level());
@@ -168,7 +168,7 @@ impl Node {
         self.look_at_members(last).await.ok_or(MembershipError::NotLeader)
     }
 
-    /// Checks that no voter would found a second cluster beside the newcomers if it lost its disk.
+    /// Checks that no voter would create a second cluster if it lost its disk after the new replicas have joined.
     async fn check_founders(&self, look: &MembersView, endpoints: &[String]) -> Result<(), MembershipError> {
         let voters = look.voters();
         let alone =
@@ -180,7 +180,7 @@ impl Node {
         Err(MembershipError::FoundsAlone { replica: id.0, line: format!("{other}={endpoint}") })
     }
 
-    /// Finds out who is at an endpoint that is to be added.
+    /// Identifies the replica at `endpoint` and checks that it can be added.
     async fn find(&self, look: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
         let answer = self.await_answer(look, endpoint, until).await.map_err(unreachable)?;
@@ -190,7 +190,7 @@ impl Node {
         let (level, known) = (self.read_blocking(|state| state.feature_level()), answer.feature_level_max.max(1));
         let (endpoint, cluster) = (endpoint.to_owned(), answer.cluster_id.clone());
         if !answer.empty && cluster.is_empty() {
-            // So says also an empty one, until it has opened its folder.
+            // An empty replica also responds this way until it has opened its data directory.
             return Err(unreachable("it is still starting, and does not say yet whether it has data".to_owned()));
         }
         if self.was_member(look, &answer) {
@@ -212,8 +212,11 @@ impl Node {
         Ok(Candidate::Newcomer(self.locate(newcomer, endpoint).await))
     }
 
-    /// The newcomer with the address at which it was found, unless it answers at the one that it advertises. In copied settings
-    /// that is another replica's: nothing would reach the newcomer, and it could take the other's place.
+    /// Chooses the peer address for a new member: the address that it advertises if it responds there, and otherwise
+    /// `found_at`.
+    ///
+    /// With copied settings, the advertised address is another replica's. The new member would then be unreachable, and
+    /// could replace that other replica.
     async fn locate(&self, newcomer: Member, found_at: String) -> Member {
         if newcomer.peer == found_at {
             return newcomer;
@@ -223,12 +226,13 @@ impl Node {
         Member { peer: if is_there { newcomer.peer } else { found_at }, ..newcomer }
     }
 
-    /// Whether a replica still has the data of a member that was removed. It sets them aside once it has learnt that.
+    /// Returns `true` if the responding replica still has the data of a removed member. It moves that data aside once
+    /// it learns of its removal.
     fn was_member(&self, look: &MembersView, answer: &peer::IdentifyResponse) -> bool {
         !answer.empty && answer.cluster_id == self.cluster_id() && look.number_of(&answer.store_id).is_none()
     }
 
-    /// Asks the replica at `endpoint` who it is, until it knows its cluster or has had time to start and to find it.
+    /// Calls `Identify` on `endpoint` until the replica reports its cluster or the time `until` has passed.
     async fn await_answer(
         &self,
         look: &MembersView,

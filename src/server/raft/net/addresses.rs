@@ -1,21 +1,21 @@
-//! The addresses of the other replicas.
+//! Tracks the current addresses of the other replicas.
 //!
-//! The membership has the addresses that each replica was admitted with, and they do not change there. A replica may have
-//! moved since then, to another machine with its disk or to other ports. So the membership identifies a member by number
-//! and store, and this file has its present address:
+//! The membership records the addresses that each replica had when it was admitted, and never updates them, because
+//! openraft keeps running streams at the old address and warns that changing it risks split brain. A replica may since
+//! have moved to another machine or to other ports. Members are therefore identified by replica id and store id, and
+//! this module discovers where they are:
 //!
 //! ```text
 //!   settings (`cluster`) ────────┐
-//!   membership ──────────────────┼─> asked who is there ──the member itself──> its address, for connections and hints
+//!   membership ──────────────────┼─> `Identify` ──the member responds──> its address, for connections and hints
 //!   what callers advertise ──────┘
 //! ```
-//! Until a member has answered, the address of the settings is used. A replica that asks others who they are sends its own
-//! address, so one that has moved is found though only its own settings were changed. The leader finds the empty replicas
-//! that wait for this cluster in the same way.
 //!
-//! Only these answers tell a replica that the cluster went on without it.
+//! Until a member has responded, its address from the settings is used. Each `Identify` request includes the caller's
+//! own address, so a replica that has moved is found even if only its own settings were changed. The leader discovers
+//! empty replicas that are waiting to join in the same way.
 //!
-//! Never here: changing the membership; openraft keeps running streams at the old address and warns of split brain.
+//! These responses are also the only way for a replica to learn that it has been removed from the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -30,56 +30,58 @@ use crate::raft::node::Node;
 use crate::raft::types::{Member, ReplicaId};
 use crate::raft::view::StopReason;
 
-/// Between two rounds at first: replicas that start together find each other within an election.
+/// The initial delay between discovery rounds. It is short so that replicas that start together find each other within
+/// one election.
 const ROUND_MIN: Duration = Duration::from_millis(100);
-/// While a member does not answer, or no leader has.
+/// The longest delay between discovery rounds while a member is unresponsive or no leader has responded.
 const ROUND_MISSING: Duration = Duration::from_secs(1);
-/// While all members answer.
+/// The delay between discovery rounds while all members respond.
 const ROUND_CALM: Duration = Duration::from_secs(5);
-/// Rounds without an answer before the log warns: most members only start later.
+/// The number of rounds without a response after which a warning is logged. A member that is missing for less is
+/// usually just starting late.
 const SILENT_ROUNDS: u32 = 12;
-/// Longest endpoint that is taken from a caller.
+/// The maximum length of an endpoint that a caller advertises.
 const ENDPOINT_BYTES_MAX: usize = 300;
-/// Replicas call each second while they wait. One that has not called for so long has gone.
+/// How long a non-member is remembered after its last call. Waiting replicas call every second.
 const STRANGER_AGE_MAX: Duration = Duration::from_secs(5);
-/// Callers that are remembered though they are no members: more than an operator adds at once.
+/// The maximum number of non-members to remember. It is more than an operator would add at once.
 const STRANGERS_MAX: usize = 32;
 
 /// The addresses of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Address {
-    /// `host:port` for replicas.
+    /// The `host:port` at which other replicas connect.
     pub peer: String,
-    /// `host:port` for clients.
+    /// The `host:port` at which clients connect.
     pub client: String,
 }
 
-/// The addresses of all replicas, as far as this one knows them.
+/// This replica's knowledge of the addresses of all replicas.
 #[derive(Debug, Default)]
 pub struct PeerAddresses {
-    /// Peer endpoints as the settings have them.
+    /// The peer endpoints listed in the settings.
     listed: BTreeMap<ReplicaId, String>,
-    /// Where members have answered, and this replica's own.
+    /// The addresses at which members have responded, and this replica's own address.
     confirmed: RwLock<BTreeMap<ReplicaId, Address>>,
-    /// What members advertise when they call.
+    /// The endpoints that members advertised in their calls.
     advertised: Mutex<BTreeMap<ReplicaId, String>>,
-    /// What others advertise, and when they called last.
+    /// The endpoints that non-members advertised, with the time of their last call.
     strangers: Mutex<BTreeMap<String, Instant>>,
-    /// Addresses of the settings at which a replica of another cluster has answered.
+    /// The addresses in the settings at which a replica of a different cluster responded.
     foreign: Mutex<Vec<String>>,
-    /// Notified when a caller advertises another address.
+    /// Notified when a member advertises a new address.
     changed: Notify,
 }
 
 impl PeerAddresses {
-    /// The addresses of the settings: this replica's own, and the peer endpoints of all.
+    /// Creates the address table from this replica's own addresses and the peer endpoints listed in the settings.
     pub fn new(me: &Introduction, listed: BTreeMap<ReplicaId, String>) -> PeerAddresses {
         let own = Address { peer: me.peer.clone(), client: me.client.clone() };
         let confirmed = RwLock::new(BTreeMap::from([(me.identity.replica, own)]));
         PeerAddresses { listed, confirmed, ..PeerAddresses::default() }
     }
 
-    /// The member with its present addresses. The clients' endpoint is empty while it is not known.
+    /// Returns `member` with its current addresses. The client endpoint is empty while it is unknown.
     pub fn current(&self, id: ReplicaId, member: &Member) -> Member {
         if let Some(Address { peer, client }) = self.confirmed.read().get(&id).cloned() {
             return Member { peer, client, ..member.clone() };
@@ -92,7 +94,7 @@ impl PeerAddresses {
         }
     }
 
-    /// Whether the settings have a replica with this number.
+    /// Returns `true` if the settings list a replica with this id.
     pub fn lists(&self, id: ReplicaId) -> bool {
         self.listed.contains_key(&id)
     }
@@ -109,7 +111,7 @@ impl PeerAddresses {
         }
     }
 
-    /// Records that a replica which is no member has called, and advertises `endpoint`.
+    /// Records a call from a non-member that advertises `endpoint`.
     pub fn record_stranger(&self, endpoint: &str) {
         let mut strangers = self.strangers.lock();
         strangers.retain(|_, called| called.elapsed() < STRANGER_AGE_MAX);
@@ -118,19 +120,19 @@ impl PeerAddresses {
         }
     }
 
-    /// Where replicas are that are no members and have called lately.
+    /// Returns the endpoints of the non-members that have called recently.
     pub fn strangers(&self) -> Vec<String> {
         let strangers = self.strangers.lock();
         let lately = strangers.iter().filter(|(_, called)| called.elapsed() < STRANGER_AGE_MAX);
         lately.map(|(endpoint, _)| endpoint.clone()).collect()
     }
 
-    /// Addresses of the settings at which a replica of another cluster has answered.
+    /// Returns the addresses in the settings at which a replica of a different cluster responded.
     pub fn foreign(&self) -> Vec<String> {
         self.foreign.lock().clone()
     }
 
-    /// Notes which addresses of the settings are of another cluster than `cluster`.
+    /// Records which addresses in the settings belong to a cluster other than `cluster`.
     fn record_foreign_addresses(&self, cluster: &str, answers: &Answers) {
         let is_foreign = |endpoint: &&String| match answers.get(*endpoint) {
             Some(Ok(answer)) => !answer.empty && ![cluster, ""].contains(&answer.cluster_id.as_str()),
@@ -139,19 +141,19 @@ impl PeerAddresses {
         *self.foreign.lock() = self.listed.values().filter(is_foreign).cloned().collect();
     }
 
-    /// Where the members should be, and the addresses of the settings.
+    /// Returns the endpoints to try first: the members' current addresses and those in the settings.
     fn places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let present = members.iter().map(|(id, member)| self.current(*id, member).peer);
         present.chain(self.listed.values().cloned()).collect()
     }
 
-    /// Where members may be as well.
+    /// Returns the endpoints to try for missing members: their original addresses and those that they advertised.
     fn other_places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let advertised: Vec<String> = self.advertised.lock().values().cloned().collect();
         members.iter().map(|(_, member)| member.peer.clone()).chain(advertised).collect()
     }
 
-    /// Records that a member has answered at `address`.
+    /// Records that a member responded at `address`.
     fn confirm(&self, id: ReplicaId, member: &Member, address: Address) {
         let before = self.confirmed.write().insert(id, address.clone());
         if address.peer != member.peer && before.is_none_or(|before| before != address) {
@@ -165,8 +167,8 @@ fn is_usable(endpoint: &str) -> bool {
     !endpoint.is_empty() && endpoint.len() <= ENDPOINT_BYTES_MAX
 }
 
-/// Where a member has answered: where it says that it is, if it can be reached there. That may be in a network which only
-/// replicas reach.
+/// Returns the address at which a member responded. Its advertised address is preferred, because that may be on a
+/// network reserved for replicas.
 fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Address> {
     let store = member.store_id.to_string();
     let answered = answers.iter().filter_map(|(endpoint, answer)| Some((endpoint, answer.as_ref().ok()?)));
@@ -175,15 +177,16 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
     Some(Address { peer: endpoint.clone(), client: answer.client_endpoint.clone() })
 }
 
-/// Keeps the addresses of the other members up to date until the node stops. Ends the node if the cluster went on without
-/// it.
+/// Keeps the addresses of the other members up to date until the node stops. Stops the node if it has been removed from
+/// the cluster.
 pub(in crate::raft) async fn search(node: Node) {
     let searching = async {
         let (mut silent, mut pause, mut objected) = (BTreeMap::new(), ROUND_MIN, false);
         loop {
             let answers = ask_members(&node, &mut silent).await;
             let objection = object(&node, &answers);
-            // What this replica knows of itself may be a moment older than its last acknowledgement.
+            // Require two objections in a row, because this replica's metrics may briefly lag behind its last
+            // acknowledgement.
             if let Some(reason) = objection.clone().filter(|_| objected) {
                 tracing::error!(reason, "REPLICA_REMOVED: this replica stops");
                 node.stop(StopReason::Removed(reason));
@@ -204,25 +207,26 @@ pub(in crate::raft) async fn search(node: Node) {
     }
 }
 
-/// Whether a leader is among those who answered.
+/// Returns `true` if any of the responses came from a leader.
 pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
     answers.values().flatten().any(|answer| answer.standing.is_some())
 }
 
-/// Why this replica must not go on, if the leader says so.
+/// Returns the reason why this replica must stop, if the leader reports one.
 fn object(node: &Node, answers: &Answers) -> Option<String> {
     let metrics = node.raft().metrics().borrow_watched().clone();
     let last_log = metrics.last_log_index.unwrap_or(0).max(node.applied().borrow().revision.0);
     let (mut cluster, me) = (node.cluster_id(), &node.inner.introduction);
     if cluster.is_empty() {
-        // The command that sets it is not applied again yet.
+        // The command that sets the cluster id has not been reapplied since the restart.
         cluster.clone_from(&me.cluster);
     }
     let memory = Memory { cluster, term: metrics.current_term, last_log };
     find_objection(me, &memory, answers)
 }
 
-/// Asks the other members who they are, and looks for those elsewhere that are not at their present addresses.
+/// Calls `Identify` on the other members, and tries fallback addresses for those that do not respond at their current
+/// one.
 async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
     let (me, addresses) = (&node.inner.introduction, node.parties().addresses());
     let members = node.parties().admitted();

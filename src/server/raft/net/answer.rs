@@ -1,9 +1,7 @@
-//! The bytes in which the leader answers forwarded proposals.
+//! The encoding of the leader's responses to forwarded proposals.
 //!
-//! A version, then a type in postcard that exists only for this. The registry's outcomes and refusals have their own
-//! serialized form.
-//!
-//! Never here: which effects are absent and which are unknown.
+//! A response is a version byte followed by a dedicated type in postcard format. The registry's outcomes and refusals
+//! use their own serialized form.
 
 use bytes::Bytes;
 use remuda_registry::{Outcome, Refusal, ReplicaId, Revision};
@@ -12,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::raft::propose::{Committed, LeaderHint, ProposeError, Proposed};
 
 const VERSION: u8 = 1;
-/// Room from the start: what most answers take.
+/// The initial buffer capacity, which is enough for most responses.
 const ANSWER_BYTES: usize = 256;
 
 #[derive(Serialize, Deserialize)]
@@ -23,7 +21,7 @@ enum EncodedAnswer {
     Unknown { reason: String },
 }
 
-/// Encodes one answer.
+/// Encodes the result of one proposal.
 pub fn encode(answer: Proposed) -> Bytes {
     let answer = match answer {
         Ok(Committed { revision, term, ordinal, result, first }) => {
@@ -40,7 +38,7 @@ pub fn encode(answer: Proposed) -> Bytes {
     postcard::to_extend(&answer, bytes).expect("answers hold only types that postcard can encode").into()
 }
 
-/// Decodes one answer. Bytes that are not understood say nothing about the effect.
+/// Decodes the result of one proposal. If the bytes cannot be decoded, the proposal's outcome is reported as unknown.
 pub fn decode(bytes: &[u8]) -> Proposed {
     let unknown = |reason: String| ProposeError::Unknown { reason };
     let body = match bytes.split_first() {

@@ -1,15 +1,13 @@
-//! The identities that every peer call carries, and their check.
+//! Builds and checks the identities that every call between replicas carries.
 //!
-//! A replica that has lost its data and comes back under its old number must not vote. It is recognized by its store
-//! id: the first membership entry has fixed every member's. A call carries the caller's store id and the expected one
-//! of the callee, so one check at the callee covers both directions.
+//! A replica that has lost its data and comes back under its old id must not vote. It is recognized by its store id,
+//! which the membership records for every member. Each call carries the caller's store id and the callee's expected
+//! store id, so one check at the callee covers both directions. This protects against accidents, not against attackers.
 //!
-//! Invariants
-//! * A call from or to another store than the membership has under that number has no effect.
-//! * Only members are answered, except Raft's own calls: a leader may have joined after the last entry that this replica
-//!   has, and brings the others.
-//!
-//! Never here: secrets. This protects against accidents, not against attackers.
+//! # Invariants
+//! * A call has no effect if the caller's or callee's store id differs from the one in the membership.
+//! * Only members are served, except for Raft's own calls. A leader may have joined after this replica's last entry,
+//!   and must be able to send it the missing ones.
 
 use std::sync::Arc;
 
@@ -20,7 +18,7 @@ use tonic::Status;
 use super::addresses::PeerAddresses;
 use crate::raft::types::{Identity, Member, Membership, ReplicaId};
 
-/// What a replica knows of itself and of the members, as far as peer calls need it.
+/// This replica's identity and its view of the members, as needed to make and check peer calls.
 #[derive(Debug)]
 pub struct Parties {
     identity: Identity,
@@ -28,7 +26,7 @@ pub struct Parties {
     addresses: PeerAddresses,
 }
 
-/// The members; empty before bootstrap.
+/// The cluster id and the membership. Both are empty before bootstrap.
 #[derive(Debug, Default)]
 struct KnownMembers {
     cluster: String,
@@ -36,38 +34,38 @@ struct KnownMembers {
 }
 
 impl Parties {
-    /// A replica that knows no members yet.
+    /// Creates the view of a replica that knows no members yet.
     pub fn new(identity: Identity, addresses: PeerAddresses) -> Parties {
         Parties { identity, known: ArcSwap::default(), addresses }
     }
 
-    /// Who this replica is.
+    /// Returns this replica's identity.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// The cluster's id; empty before bootstrap.
+    /// Returns the cluster id, which is empty before bootstrap.
     pub fn cluster(&self) -> String {
         self.known.load().cluster.clone()
     }
 
-    /// The members as the membership has them.
+    /// Returns the members with the addresses recorded in the membership.
     pub fn admitted(&self) -> Vec<(ReplicaId, Member)> {
         self.known.load().membership.nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    /// The members with their present addresses.
+    /// Returns the members with their current addresses.
     pub fn members(&self) -> Vec<(ReplicaId, Member)> {
         let admitted = self.admitted().into_iter();
         admitted.map(|(id, member)| (id, self.addresses.current(id, &member))).collect()
     }
 
-    /// One member with its present addresses.
+    /// Returns the member `id` with its current addresses, or `None` if it is not a member.
     pub fn member(&self, id: ReplicaId) -> Option<Member> {
         self.known.load().membership.get_node(&id).map(|member| self.addresses.current(id, member))
     }
 
-    /// The addresses of the members.
+    /// Returns the table of the members' current addresses.
     pub fn addresses(&self) -> &PeerAddresses {
         &self.addresses
     }
@@ -87,7 +85,7 @@ impl Parties {
         self.known.store(Arc::new(KnownMembers { cluster, membership }));
     }
 
-    /// The identities that a call to `callee` carries.
+    /// Returns the identities to include in a call to `callee`.
     pub fn caller(&self, callee: ReplicaId, member: Option<&Member>) -> peer::Caller {
         peer::Caller {
             cluster_id: self.cluster(),
@@ -98,10 +96,10 @@ impl Parties {
         }
     }
 
-    /// Checks that the caller is a member, and that it means this replica.
+    /// Checks that the caller is a member and that the call is addressed to this replica. Returns the caller's id.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` naming what differs.
+    /// Returns `FAILED_PRECONDITION` with a description of the mismatch.
     pub fn check(&self, caller: Option<&peer::Caller>) -> Result<ReplicaId, Status> {
         let id = self.check_raft(caller)?;
         let known = self.known.load();
@@ -111,10 +109,11 @@ impl Parties {
         Ok(id)
     }
 
-    /// The same for Raft's own calls, which also come from replicas that this one does not know yet.
+    /// Like [`check`](Self::check), but for Raft's own calls, which may come from replicas that this one does not know
+    /// yet.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` naming what differs.
+    /// Returns `FAILED_PRECONDITION` with a description of the mismatch.
     pub fn check_raft(&self, caller: Option<&peer::Caller>) -> Result<ReplicaId, Status> {
         let caller = caller.ok_or_else(|| Status::invalid_argument("the call does not say who calls"))?;
         let wrong = |text: String| Err(Status::failed_precondition(text));

@@ -1,6 +1,5 @@
-//! Connections to the other replicas, one per purpose, made when first used and again when lost.
-//!
-//! Never here: what is sent.
+//! Cached connections to the other replicas. There is one per replica and purpose, which is opened on first use and
+//! reopened when it is lost.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,34 +9,36 @@ use remuda_transport::{Dialer, JointTasks};
 use remuda_wire::raft::v1::peer_service_client::PeerServiceClient;
 use tonic::transport::{Channel, Endpoint};
 
-/// The generated client over a cached connection.
+/// The generated gRPC client for the peer service, over a cached connection.
 pub type PeerClient = PeerServiceClient<Channel>;
 
-/// Bytes of one message. A frame of many entries is bounded to a few MiB by the log; this leaves room.
+/// The maximum size of a peer message in bytes. The log limits a batch of entries to a few MiB, so this leaves ample
+/// room.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Bytes in flight per stream: enough for a full pipe at 10 Gbit/s and 3 ms.
+/// The HTTP/2 window per stream, in bytes. It is enough to saturate 10 Gbit/s at a round trip of 3 ms.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// A peer that does not answer a SYN is down; the next try comes soon.
+/// The timeout for connecting to a peer. It is short because a peer that does not respond to a SYN is down, and the
+/// next attempt follows soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A connection on which an answer is awaited is asked for life this often ...
+/// The interval between keepalive pings on a connection with requests in flight.
 const KEEPALIVE_EVERY: Duration = Duration::from_millis(500);
-/// ... and given up after this long without an answer.
+/// How long to wait for a response to a keepalive ping before closing the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a connection is for.
+/// The kind of traffic that a peer connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
-    /// Entries, and votes.
+    /// Log entries and votes.
     Append,
-    /// Heartbeats.
+    /// Raft heartbeats.
     Heartbeat,
-    /// Snapshots.
+    /// Snapshot transfers.
     Snapshot,
-    /// Everything that is not openraft's.
+    /// All calls that are not part of the Raft protocol.
     Node,
 }
 
-/// All connections of one replica, by default in plain text.
+/// One replica's connections to its peers. The default value connects without TLS.
 #[derive(Debug, Default)]
 pub struct Channels {
     open: Mutex<HashMap<(String, Purpose), Channel>>,
@@ -45,15 +46,15 @@ pub struct Channels {
 }
 
 impl Channels {
-    /// Connections that `dialer` makes.
+    /// Creates an empty connection cache that connects with `dialer`, or without TLS if it is `None`.
     pub fn new(dialer: Option<Dialer>) -> Self {
         Self { open: Mutex::default(), dialer }
     }
 
-    /// A client for the replica at `endpoint` (`host:port`). Nothing is dialled yet.
+    /// Returns a client for the replica at `endpoint` (`host:port`). The connection is opened on first use.
     ///
     /// # Errors
-    /// Where `endpoint` is no address.
+    /// Fails if `endpoint` is not a valid address.
     pub fn client(&self, endpoint: &str, purpose: Purpose) -> Result<PeerClient, tonic::transport::Error> {
         let mut open = self.open.lock();
         let key = (endpoint.to_owned(), purpose);
