@@ -92,13 +92,13 @@ pub enum Problem {
     #[error("it is missing")]
     Missing,
     /// A log cannot be created because the directory is not empty.
-    #[error("the folder is not empty")]
+    #[error("the directory is not empty")]
     Occupied,
     /// A file system operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
     /// RocksDB returned an error, usually because it found corruption.
-    #[error("the database does not open: {0}")]
+    #[error("the database cannot be opened: {0}")]
     Database(#[from] rocksdb::Error),
     /// A file contains a corrupt record that would make RocksDB hang.
     #[error("{0}")]
@@ -239,7 +239,7 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
 fn keep_in_place(folders: &[&Path]) {
     for folder in folders {
         if let Err(error) = in_place::write_new_files_in_place(folder) {
-            tracing::warn!(folder = %folder.display(), %error, "on a full disk this replica will end");
+            tracing::warn!(folder = %folder.display(), %error, "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up");
         }
     }
 }
@@ -253,7 +253,7 @@ fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Resu
                 Ok(made) => made,
                 Err(error) => {
                     // A replica must be able to start on a full disk, because it may be needed to free space.
-                    tracing::warn!(%error, "there is no journal for the Raft log, and each change takes longer");
+                    tracing::warn!(%error, "cannot create a journal for the Raft log, so writes will be slower");
                     return Ok(None);
                 }
             }
@@ -291,7 +291,7 @@ fn fill_holes(db: &DB, batches: &Batches) -> Result<(), Problem> {
     for (_, batch) in run {
         db.write(WriteBatch::from_data(batch))?;
     }
-    tracing::info!(first, last, found, "the journal was written to the log again");
+    tracing::info!(first, last, found, "replayed the journal into the Raft log");
     Ok(())
 }
 

@@ -57,7 +57,7 @@ pub(super) fn group_first(key: &[u8]) -> Option<u64> {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RowError {
     /// The row has a format version that this build does not support.
-    #[error("format {0} is unknown, this build knows {FORMAT}")]
+    #[error("format {0} is unknown; this build supports format {FORMAT}")]
     Format(u8),
     /// The row's checksum does not match its content.
     #[error("checksum does not match")]

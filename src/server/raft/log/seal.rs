@@ -57,7 +57,7 @@ pub enum SealError {
     #[error("neither of its two slots is valid")]
     NoValidSlot,
     /// The two slots contain different store ids.
-    #[error("its slots name two stores, {0} and {1}")]
+    #[error("its slots have different store ids, {0} and {1}")]
     TwoStores(StoreId, StoreId),
 }
 

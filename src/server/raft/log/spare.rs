@@ -32,7 +32,7 @@ pub(super) fn release(folder: &Path) -> io::Result<bool> {
     }
     // Some file systems report the space as free only after a sync.
     syncfs(File::open(folder)?)?;
-    tracing::warn!(folder = %folder.display(), "the disk is full: this start takes the room that was kept for it");
+    tracing::warn!(folder = %folder.display(), "the disk is full: using the reserved disk space to start");
     Ok(true)
 }
 

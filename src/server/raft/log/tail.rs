@@ -79,7 +79,7 @@ impl Tail {
             (self.first, self.start) = (index, index);
         }
         let next = self.first + self.entries.len() as u64;
-        assert!(index == next, "the log grows without a hole: {} after {:?}", entry.log_id, self.last);
+        assert!(index == next, "appended entries must be contiguous: {} after {:?}", entry.log_id, self.last);
         self.last = Some(entry.log_id);
         self.bytes += entry_size(&entry);
         self.entries.push_back(entry);
@@ -227,7 +227,7 @@ mod tests {
                 assert!(taken.is_err(), "{index} where {next} is next");
             }
             tail.push(Entry { log_id: log_id(2, next), payload: EntryPayload::Blank });
-            assert_eq!(tail.last(), Some(log_id(2, next)), "what was refused has left no trace");
+            assert_eq!(tail.last(), Some(log_id(2, next)), "the rejected entries changed nothing");
         }
     }
 

@@ -225,7 +225,7 @@ fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
         Request::Truncate(last) => {
             load.truncate = true;
             if let Err(error) = draft.truncate(last) {
-                abort("cannot read the end of the Raft log, which is to be cut off", &error);
+                abort("cannot read the end of the Raft log in order to truncate it", &error);
             }
         }
         Request::Purge(upto) => {

@@ -131,7 +131,7 @@ impl Node {
         let node = self.clone();
         let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
         if let Ok(Err(error)) = deleted {
-            tracing::warn!(%error, "cannot delete the data of a former member: it takes space for nothing");
+            tracing::warn!(%error, "cannot delete the data of a former member, which wastes disk space");
         }
     }
 

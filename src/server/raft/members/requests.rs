@@ -21,10 +21,10 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum MembershipError {
     /// This replica is not the leader, or cannot confirm that it is.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The cluster's feature level is too low for membership changes.
-    #[error("members can be changed from feature level {level} on, and the cluster is at {0}", level = LEVEL)]
+    #[error("changing members requires feature level {level}, but the cluster is at {0}", level = LEVEL)]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
@@ -59,7 +59,7 @@ pub enum MembershipError {
         cluster: String,
     },
     /// The new replica runs a release that does not support the cluster's feature level.
-    #[error("{endpoint} knows feature levels up to {known}, and the cluster is at {level}: upgrade it first")]
+    #[error("{endpoint} supports feature levels up to {known}, but the cluster is at {level}: upgrade it first")]
     TooOld {
         /// The peer endpoint of the new replica.
         endpoint: String,
@@ -69,7 +69,7 @@ pub enum MembershipError {
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.
-    #[error("the cluster would have {0} members, and {most} is the most", most = limits::VOTERS)]
+    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::VOTERS)]
     TooMany(usize),
     /// The removal would leave too few responsive, up-to-date voters for a majority.
     #[error("{0}")]
@@ -124,7 +124,7 @@ impl Node {
                         let admitted = self.change_members(&look.membership, changes(&look, &member)).await;
                         let admitted = admitted.map_err(MembershipError::Unknown)?;
                         look = self.look_whole(&mut last).await?;
-                        admitted.ok_or_else(|| MembershipError::Unknown("no number was given".to_owned()))?
+                        admitted.ok_or_else(|| MembershipError::Unknown("no replica id was assigned".to_owned()))?
                     }
                 },
             };
@@ -191,10 +191,10 @@ impl Node {
         let (endpoint, cluster) = (endpoint.to_owned(), answer.cluster_id.clone());
         if !answer.empty && cluster.is_empty() {
             // An empty replica also responds this way until it has opened its data directory.
-            return Err(unreachable("it is still starting, and does not say yet whether it has data".to_owned()));
+            return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));
         }
         if self.was_member(look, &answer) {
-            return Err(unreachable("it was a member before, and begins anew at its next start".to_owned()));
+            return Err(unreachable("it still has the data of a removed member; restart it so that it starts empty".to_owned()));
         }
         if !answer.empty {
             return Err(MembershipError::NotEmpty { endpoint, replica: answer.replica_id, cluster });

@@ -43,9 +43,9 @@ pub fn decode(bytes: &[u8]) -> Proposed {
     let unknown = |reason: String| ProposeError::Unknown { reason };
     let body = match bytes.split_first() {
         Some((&VERSION, body)) => body,
-        _ => return Err(unknown("the leader answers in a version that is not understood".to_owned())),
+        _ => return Err(unknown("the leader's response has an unsupported format version".to_owned())),
     };
-    match postcard::from_bytes(body).map_err(|error| unknown(format!("the leader's answer: {error}")))? {
+    match postcard::from_bytes(body).map_err(|error| unknown(format!("cannot decode the leader's response: {error}")))? {
         EncodedAnswer::Committed { revision, term, ordinal, result, first } => {
             Ok(Committed { revision: Revision(revision), term, ordinal, result, first: first.map(Revision) })
         }

@@ -115,14 +115,14 @@ impl Parties {
     /// # Errors
     /// Returns `FAILED_PRECONDITION` with a description of the mismatch.
     pub fn check_raft(&self, caller: Option<&peer::Caller>) -> Result<ReplicaId, Status> {
-        let caller = caller.ok_or_else(|| Status::invalid_argument("the call does not say who calls"))?;
+        let caller = caller.ok_or_else(|| Status::invalid_argument("the request does not identify its caller"))?;
         let wrong = |text: String| Err(Status::failed_precondition(text));
         let me = self.identity;
         if caller.callee_id != me.replica {
             return wrong(format!("this is replica {}, not {}", me.replica, caller.callee_id));
         }
         if !caller.callee_store_id.is_empty() && caller.callee_store_id != me.store.to_string() {
-            return wrong(format!("this is store {}, the member was {}", me.store, caller.callee_store_id));
+            return wrong(format!("this replica has store id {}, but the caller expected {}", me.store, caller.callee_store_id));
         }
         let known = self.known.load();
         if !known.cluster.is_empty() && !caller.cluster_id.is_empty() && known.cluster != caller.cluster_id {
