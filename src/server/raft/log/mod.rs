@@ -135,7 +135,7 @@ impl LogStore {
     /// Returns an [`OpenError`] that describes the problem. Damage is never repaired.
     pub fn open(folder: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
         let mut opened = open::open(folder, options)?;
-        opened.seal.begin().map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })?;
+        opened.seal.mark_open().map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })?;
         let (db, tail) = (Arc::new(opened.db), Arc::new(RwLock::new(opened.tail)));
         let (queue, sealer, metrics) =
             (Arc::<Queue>::default(), Arc::new(Sealer::new(opened.seal)), LogMetrics::default());
@@ -202,7 +202,7 @@ impl LogStore {
     /// Resumes the writer after [`LogStore::pause_writer`].
     #[cfg(test)]
     fn go_on(&self) {
-        self.inner.queue.find();
+        self.inner.queue.resume();
     }
 
     /// Returns a handle for monitoring the log's writer.

@@ -38,7 +38,7 @@ pub(super) fn release(folder: &Path) -> io::Result<bool> {
 
 /// Reserves as much space as possible, unless the spare file already exists. Errors are ignored, because the
 /// reservation only matters for a start on a full disk.
-pub(super) fn take(folder: &Path) {
+pub(super) fn reserve(folder: &Path) {
     let (path, Ok(most)) = (path(folder), most(folder)) else { return };
     if path.exists() {
         return;

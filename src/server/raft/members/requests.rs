@@ -101,7 +101,7 @@ impl Node {
         self.check_answers(&mut look).await;
         let (until, mut found) = (Instant::now() + STARTS_WITHIN, Vec::new());
         for endpoint in endpoints {
-            found.push(self.find(&look, endpoint, until).await?);
+            found.push(self.check_candidate(&look, endpoint, until).await?);
         }
         let changes =
             |look: &MembersView, newcomer: &Member| admission(&look.voters(), &look.progress, newcomer.clone());
@@ -181,7 +181,7 @@ impl Node {
     }
 
     /// Identifies the replica at `endpoint` and checks that it can be added.
-    async fn find(&self, look: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
+    async fn check_candidate(&self, look: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
         let answer = self.await_answer(look, endpoint, until).await.map_err(unreachable)?;
         if let Some(id) = look.number_of(&answer.store_id) {
