@@ -36,9 +36,9 @@ mod limits {
 
     /// How long a member must be unresponsive before an empty replica automatically replaces it. This allows for a disk
     /// that is mounted late.
-    pub(super) const LOST: Duration = Duration::from_secs(10);
+    pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(10);
     /// The maximum number of voters. More would slow down each write, and seven already tolerate three failures.
-    pub(super) const VOTERS: usize = 7;
+    pub(super) const VOTERS_MAX: usize = 7;
 }
 
 /// The leader's view of one member's health and replication progress.
@@ -78,8 +78,8 @@ impl LogEnds {
 /// Returns `u64::MAX` for a member that has no entries yet, however short the log is, because nothing shows that
 /// entries reach it. The same goes for a member whose next entry has been purged, because it first needs a snapshot,
 /// which can take a long time.
-pub fn behind(log: LogEnds, has: Option<u64>) -> u64 {
-    has.filter(|has| *has > 0 && *has >= log.purged).map_or(u64::MAX, |has| log.last.saturating_sub(has))
+pub fn behind(log: LogEnds, last_index: Option<u64>) -> u64 {
+    last_index.filter(|last_index| *last_index > 0 && *last_index >= log.purged).map_or(u64::MAX, |last_index| log.last.saturating_sub(last_index))
 }
 
 impl Progress {
@@ -122,7 +122,7 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
         [..] => return Some(Change::Finish),
     };
     let replacement = waiting.iter().find_map(|newcomer| {
-        let lost = find_lost(voters, progress, &newcomer.peer, |member| member.silent_for >= limits::LOST)?;
+        let lost = find_lost(voters, progress, &newcomer.peer, |member| member.silent_for >= limits::REPLACE_AFTER)?;
         Some(Change::Admit { newcomer: newcomer.clone(), lost: Some(lost) })
     });
     replacement.or_else(|| promotion(voters, membership, progress))
@@ -142,7 +142,7 @@ fn promotion(
         progress.get(id).is_some_and(|member| member.was_in_step && member.caught_up && member.is_in_step())
     };
     let (ready, behind): (Vec<ReplicaId>, Vec<ReplicaId>) = membership.learner_ids().partition(is_ready);
-    let mut count = ready.len().min(limits::VOTERS.saturating_sub(voters.len()));
+    let mut count = ready.len().min(limits::VOTERS_MAX.saturating_sub(voters.len()));
     if !behind.is_empty() && (voters.len() + count).is_multiple_of(2) {
         count = count.saturating_sub(1);
     }

@@ -154,7 +154,7 @@ impl Node {
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
         let founders = founders(&settings);
-        let search = Search {
+        let run_discovery = Search {
             settings: &settings,
             hooks: &hooks,
             marks: &marks,
@@ -162,7 +162,7 @@ impl Node {
             me: &me,
             channels: &channels,
         };
-        let (opened, members) = search.find_role(folder).await?;
+        let (opened, members) = run_discovery.find_role(folder).await?;
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
         let parties = Arc::new(Parties::new(me.identity, PeerAddresses::new(&me, founders.endpoints)));
@@ -175,7 +175,7 @@ impl Node {
         server.keep();
         tokio::spawn(driver::run(node.clone()));
         tokio::spawn(failover::run(node.clone(), settings.timing));
-        tokio::spawn(addresses::search(node.clone()));
+        tokio::spawn(addresses::run_discovery(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
         if let Some(members) = members {
             failpoint::hit("bootstrap.before_initialize");

@@ -175,7 +175,7 @@ impl<'a> Draft<'a> {
     /// Adds the vote row to the batch, and records its checksum in the head.
     pub(super) fn put_vote(&mut self, row: &[u8]) {
         self.batch.put(row::VOTE, row);
-        self.chain.head.vote_sum = row::vote_sum(row);
+        self.chain.head.vote_checksum = row::vote_checksum(row);
     }
 
     /// Appends `entries` to the end of the log.

@@ -53,7 +53,7 @@ use rocksdb::DB;
 use self::chain::EncodedEntries;
 use self::disk::Disk;
 use self::queue::{Done, Queue, Request};
-use self::seal::Sealer;
+use self::seal::SealWriter;
 use self::tail::Tail;
 use self::writer::Writer;
 use crate::raft::types::{Entry, EntryPayload, Identity, IoFlushed, LogId, TypeConfig, Vote};
@@ -125,20 +125,20 @@ impl LogStore {
     /// # Errors
     /// Returns an I/O error that wraps an [`OpenError`] if the directory is not empty or a write fails. Files that were
     /// already created are left behind.
-    pub fn create(folder: &Path, identity: Identity) -> io::Result<()> {
-        open::create(folder, &identity, &LogOptions::default()).map_err(io::Error::other)
+    pub fn create(directory: &Path, identity: Identity) -> io::Result<()> {
+        open::create(directory, &identity, &LogOptions::default()).map_err(io::Error::other)
     }
 
     /// Opens and verifies the log in `directory`. Blocks until the whole log has been read.
     ///
     /// # Errors
     /// Returns an [`OpenError`] that describes the problem. Damage is never repaired.
-    pub fn open(folder: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
-        let mut opened = open::open(folder, options)?;
-        opened.seal.mark_open().map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })?;
+    pub fn open(directory: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
+        let mut opened = open::open(directory, options)?;
+        opened.seal.mark_open().map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })?;
         let (db, tail) = (Arc::new(opened.db), Arc::new(RwLock::new(opened.tail)));
         let (queue, sealer, metrics) =
-            (Arc::<Queue>::default(), Arc::new(Sealer::new(opened.seal)), LogMetrics::default());
+            (Arc::<Queue>::default(), Arc::new(SealWriter::new(opened.seal)), LogMetrics::default());
         let writer = Writer {
             db: Arc::clone(&db),
             disk: Disk::new(Arc::clone(&db), opened.journal, options.gathers_for),
@@ -147,7 +147,7 @@ impl LogStore {
             tail: Arc::clone(&tail),
             sealer: Arc::clone(&sealer),
             metrics: metrics.clone(),
-            settled_at: Some(Instant::now() + options.settles_in),
+            startup_ends_at: Some(Instant::now() + options.settles_in),
             unevicted: None,
         };
         let sync_seal = move || {
@@ -157,7 +157,7 @@ impl LogStore {
         };
         let spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
             let thread = thread::Builder::new().name(name.to_owned()).spawn(body);
-            thread.map_err(|error| OpenError { folder: folder.to_owned(), problem: error.into() })
+            thread.map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })
         };
         // Start the seal thread first. If the writer then fails to start, the seal thread stays idle until the process
         // exits.
@@ -195,13 +195,13 @@ impl LogStore {
     /// Pauses the writer until [`LogStore::resume_writer`] is called, to simulate a process that dies before its queued
     /// requests are written.
     #[cfg(test)]
-    pub(in crate::raft) fn stand_still(&self) {
-        self.inner.queue.lose();
+    pub(in crate::raft) fn pause_writer(&self) {
+        self.inner.queue.pause();
     }
 
     /// Resumes the writer after [`LogStore::pause_writer`].
     #[cfg(test)]
-    fn go_on(&self) {
+    fn resume_writer(&self) {
         self.inner.queue.resume();
     }
 
@@ -229,11 +229,11 @@ impl LogHandle {
     /// # Errors
     /// Fails if the log is closing.
     pub async fn truncations_synced(&self) -> io::Result<()> {
-        if !self.queue.truncates() {
+        if !self.queue.has_pending_truncation() {
             return Ok(());
         }
         self.metrics.queued.inc();
-        self.queue.ask(Request::Sync).await
+        self.queue.submit_and_wait(Request::Sync).await
     }
 
     /// Returns how long the writer has had pending requests without completing any, or `None` if none are pending.
@@ -253,9 +253,9 @@ impl Inner {
         self.queue.push(request);
     }
 
-    async fn ask(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
+    async fn submit_and_wait(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
         self.metrics.queued.inc();
-        self.queue.ask(request).await
+        self.queue.submit_and_wait(request).await
     }
 }
 
@@ -283,7 +283,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.inner.ask(|done| Request::Vote { vote, done }).await?;
+        self.inner.submit_and_wait(|done| Request::Vote { vote, done }).await?;
         *self.inner.vote.lock() = Some(vote);
         Ok(())
     }
@@ -304,11 +304,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         // Apply backpressure to openraft's core if the disk cannot keep up, because further work would only pile up.
-        self.inner.queue.room().await;
+        self.inner.queue.wait_for_room().await;
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut encoded = EncodedEntries::default();
         entries.iter().for_each(|entry| encoded.push(entry));
-        let commands = entries.iter().map(commands_of).sum();
+        let commands = entries.iter().map(command_count).sum();
         let mut tail = self.inner.tail.write();
         let generation = tail.generation();
         entries.into_iter().for_each(|entry| tail.push(entry));
@@ -335,7 +335,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 }
 
 /// Returns the number of commands in `entry`.
-fn commands_of(entry: &Entry) -> u64 {
+fn command_count(entry: &Entry) -> u64 {
     match &entry.payload {
         EntryPayload::Normal(payload) => Frame::count(payload.bytes()).unwrap_or_default() as u64,
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

@@ -57,15 +57,15 @@ mod limits {
     pub(super) const BACKGROUND_JOBS: i32 = 2;
     /// The number of level-0 files that triggers a compaction, which also drops purged entries. This is RocksDB's
     /// default.
-    pub(super) const FILES: i32 = 4;
+    pub(super) const COMPACTION_TRIGGER: i32 = 4;
     /// The number of level-0 files that triggers a compaction during startup. It also limits the files that a
     /// crash-looping replica accumulates.
-    pub(super) const FILES_AT_START: i32 = 16;
+    pub(super) const STARTUP_COMPACTION_TRIGGER: i32 = 16;
 }
 
 /// An error from creating or opening the Raft log.
 #[derive(Debug, Error)]
-#[error("cannot open the Raft log in {}: {problem}", folder.display())]
+#[error("cannot open the Raft log in {}: {problem}", directory.display())]
 pub struct OpenError {
     /// The log's directory.
     pub folder: PathBuf,
@@ -161,20 +161,20 @@ pub(super) struct OpenLog {
 }
 
 /// Creates and syncs an empty log in `directory`. The caller must sync the parent directory.
-pub(super) fn create(folder: &Path, identity: &Identity, options: &LogOptions) -> Result<(), OpenError> {
-    try_create(folder, identity, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
+pub(super) fn create(directory: &Path, identity: &Identity, options: &LogOptions) -> Result<(), OpenError> {
+    try_create(directory, identity, options).map_err(|problem| OpenError { folder: directory.to_owned(), problem })
 }
 
-fn try_create(folder: &Path, identity: &Identity, options: &LogOptions) -> Result<(), Problem> {
-    std::fs::create_dir_all(folder)?;
-    if std::fs::read_dir(folder)?.next().is_some() {
+fn try_create(directory: &Path, identity: &Identity, options: &LogOptions) -> Result<(), Problem> {
+    std::fs::create_dir_all(directory)?;
+    if std::fs::read_dir(directory)?.next().is_some() {
         return Err(Problem::Occupied);
     }
-    keep_in_place(&[folder]);
+    disable_copy_on_write(&[directory]);
     let mut settings = database_options(options);
     settings.create_if_missing(true);
     settings.set_error_if_exists(true);
-    let db = DB::open(&settings, folder.join("rows"))?;
+    let db = DB::open(&settings, directory.join("rows"))?;
     let head = Head { number: 1, ..Head::default() };
     let mut batch = WriteBatch::default();
     batch.put(row::IDENTITY, row::encode_identity(identity));
@@ -183,45 +183,45 @@ fn try_create(folder: &Path, identity: &Identity, options: &LogOptions) -> Resul
     synced.set_sync(true);
     db.write_opt(batch, &synced)?;
     drop(db);
-    Seal::create(&folder.join("seal"), identity.store, head.number)?;
-    File::open(folder)?.sync_all()?;
+    Seal::create(&directory.join("seal"), identity.store, head.number)?;
+    File::open(directory)?.sync_all()?;
     Ok(())
 }
 
 /// Opens and verifies the log in `directory`.
-pub(super) fn open(folder: &Path, options: &LogOptions) -> Result<OpenLog, OpenError> {
-    try_open(folder, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
+pub(super) fn open(directory: &Path, options: &LogOptions) -> Result<OpenLog, OpenError> {
+    try_open(directory, options).map_err(|problem| OpenError { folder: directory.to_owned(), problem })
 }
 
-fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
-    let rows = folder.join("rows");
+fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
+    let rows = directory.join("rows");
     if !rows.try_exists()? {
         return Err(Problem::Missing);
     }
     // On a full disk, leave the reserved space free after opening, because the state database needs some of it too.
-    let is_full = spare::release(folder).unwrap_or(false);
-    keep_in_place(&[folder, &rows]);
-    seal::renew(folder);
-    let seal = Seal::open(&folder.join("seal"))?;
+    let is_full = spare::release(directory).unwrap_or(false);
+    disable_copy_on_write(&[directory, &rows]);
+    seal::recreate_if_copy_on_write(directory);
+    let seal = Seal::open(&directory.join("seal"))?;
     if let Some(hanging) = find_hanging(&rows)? {
         return Err(Problem::Framing(hanging));
     }
     let db = DB::open(&database_options(options), rows)?;
-    let identity = required(&db, row::IDENTITY, "identity", row::decode_identity)?;
+    let identity = read_required_row(&db, row::IDENTITY, "identity", row::decode_identity)?;
     if identity.store != seal.store() {
         return Err(Problem::ForeignSeal { seal: seal.store(), database: identity.store });
     }
-    let journal = take_up(&db, folder, identity.store, options)?;
+    let journal = recover_journal(&db, directory, identity.store, options)?;
     if !is_full {
-        spare::take(folder);
+        spare::take(directory);
     }
-    let head = required(&db, row::HEAD, "head", Head::decode)?;
+    let head = read_required_row(&db, row::HEAD, "head", Head::decode)?;
     if head.number < seal.number() {
         return Err(Problem::BatchesLost { sealed: seal.number(), found: head.number });
     }
     let vote = read_vote(&db, &head)?;
-    let committed = optional(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
-    let (groups, tail) = walk(&db, &head, options)?;
+    let committed = read_optional_row(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
+    let (groups, tail) = verify_chain(&db, &head, options)?;
     // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
     let committed = committed.filter(|_| tail.last().is_some());
@@ -236,20 +236,20 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
 }
 
 /// Disables copy-on-write for the files and subdirectories that are later created in `directories`.
-fn keep_in_place(folders: &[&Path]) {
-    for folder in folders {
-        if let Err(error) = in_place::write_new_files_in_place(folder) {
-            tracing::warn!(folder = %folder.display(), %error, "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up");
+fn disable_copy_on_write(directories: &[&Path]) {
+    for directory in directories {
+        if let Err(error) = in_place::write_new_files_in_place(directory) {
+            tracing::warn!(folder = %directory.display(), %error, "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up");
         }
     }
 }
 
 /// Opens or creates the journal, and replays into RocksDB any batches that it may lack. Returns `None` if no journal
 /// can be created.
-fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Result<Option<Journal>, Problem> {
-    let (mut journal, batches) = match Journal::open(folder, store) {
+fn recover_journal(db: &DB, directory: &Path, store: StoreId, options: &LogOptions) -> Result<Option<Journal>, Problem> {
+    let (mut journal, batches) = match Journal::open(directory, store) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            match Journal::make(folder, options.journal).and_then(|()| Journal::open(folder, store)) {
+            match Journal::make(directory, options.journal).and_then(|()| Journal::open(directory, store)) {
                 Ok(made) => made,
                 Err(error) => {
                     // A replica must be able to start on a full disk, because it may be needed to free space.
@@ -261,22 +261,22 @@ fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Resu
         opened => opened?,
     };
     if !batches.is_empty() {
-        fill_holes(db, &batches)?;
+        replay_batches(db, &batches)?;
         db.flush_wal(true)?;
     }
     journal.clear()?;
-    if in_place::copies_on_write(&File::open(folder.join("journal"))?)?
-        && Journal::make(folder, options.journal).is_ok()
+    if in_place::copies_on_write(&File::open(directory.join("journal"))?)?
+        && Journal::make(directory, options.journal).is_ok()
     {
-        journal = Journal::open(folder, store)?.0;
+        journal = Journal::open(directory, store)?.0;
     }
     Ok(Some(journal))
 }
 
 /// Replays the journal's batches into RocksDB. Batches only put and delete rows, so replaying one that RocksDB already
 /// has is harmless.
-fn fill_holes(db: &DB, batches: &Batches) -> Result<(), Problem> {
-    let found = required(db, row::HEAD, "head", Head::decode)?.number;
+fn replay_batches(db: &DB, batches: &Batches) -> Result<(), Problem> {
+    let found = read_required_row(db, row::HEAD, "head", Head::decode)?.number;
     // Replay only the last contiguous run. A gap is a batch that bypassed the journal, and RocksDB synced all earlier
     // batches at that point.
     let is_gap = |pair: &[(u64, Vec<u8>)]| pair[0].0 + 1 != pair[1].0;
@@ -301,7 +301,7 @@ fn database_options(options: &LogOptions) -> Options {
     settings.set_track_and_verify_wals_in_manifest(true);
     settings.set_write_buffer_size(options.write_buffer);
     settings.set_max_write_buffer_number(limits::WRITE_BUFFERS);
-    settings.set_level_zero_file_num_compaction_trigger(limits::FILES_AT_START);
+    settings.set_level_zero_file_num_compaction_trigger(limits::STARTUP_COMPACTION_TRIGGER);
     settings.set_max_background_jobs(limits::BACKGROUND_JOBS);
     settings.set_compression_type(rocksdb::DBCompressionType::None);
     settings.set_max_log_file_size(limits::INFO_LOG_BYTES);
@@ -312,12 +312,12 @@ fn database_options(options: &LogOptions) -> Options {
 
 /// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used
 /// it.
-pub(super) fn merge_as_usual(db: &DB) -> Result<(), rocksdb::Error> {
+pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
     db.path().parent().into_iter().for_each(spare::take);
-    db.set_options(&[("level0_file_num_compaction_trigger", &limits::FILES.to_string())])
+    db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
 }
 
-fn optional<T>(
+fn read_optional_row<T>(
     db: &DB,
     key: &[u8],
     name: &'static str,
@@ -327,26 +327,26 @@ fn optional<T>(
     row.map(|row| decode(&row)).transpose().map_err(|error| Problem::Row { name, error })
 }
 
-fn required<T>(
+fn read_required_row<T>(
     db: &DB,
     key: &[u8],
     name: &'static str,
     decode: impl FnOnce(&[u8]) -> Result<T, RowError>,
 ) -> Result<T, Problem> {
-    optional(db, key, name, decode)?.ok_or(Problem::RowMissing(name))
+    read_optional_row(db, key, name, decode)?.ok_or(Problem::RowMissing(name))
 }
 
 fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
     let Some(row) = db.get_pinned(row::VOTE)? else {
-        return if head.vote_sum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
+        return if head.vote_checksum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
     };
     let vote = row::decode_vote(&row).map_err(|error| Problem::Row { name: "vote", error })?;
-    if row::vote_sum(&row) == head.vote_sum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
+    if row::vote_checksum(&row) == head.vote_checksum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
 }
 
 /// Follows the hash chain from the anchor and checks that it ends where the head row says. Returns the groups and the
 /// in-memory tail.
-fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
+fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
     let Anchor { first, mut chain } = head.anchor;
@@ -354,7 +354,7 @@ fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, 
     let begin = row::group_key(first);
     for item in db.iterator(IteratorMode::From(&begin, Direction::Forward)) {
         let (key, value) = item?;
-        let Some(first) = row::group_first(&key) else { break };
+        let Some(first) = row::group_first_index(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
         let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
         chain = chain.then(&bytes);

@@ -26,9 +26,9 @@ use crate::raft::types::{IoFlushed, LogId, Vote};
 mod limits {
     /// The number of unwritten bytes above which an append waits. This is eight full batches, which is more than a disk
     /// can sync within an election timeout, and small compared with the in-memory tail that holds the same entries.
-    pub(super) const BYTES: usize = 32 << 20;
+    pub(super) const QUEUED_BYTES_MAX: usize = 32 << 20;
     /// The number of bytes that each request counts for, in addition to its entries.
-    pub(super) const REQUEST_BYTES: usize = 256;
+    pub(super) const REQUEST_OVERHEAD_BYTES: usize = 256;
 }
 
 /// A sender that is notified once a request is on disk.
@@ -93,13 +93,13 @@ struct State {
     /// The part of `bytes` that belongs to requests that the writer has already taken.
     taken_bytes: usize,
     /// The sequence number of the most recent truncation request.
-    truncation: u64,
+    last_truncation: u64,
     /// The time at which the last batch finished, or at which a request arrived in the idle queue.
-    since: Instant,
+    last_progress_at: Instant,
     closed: bool,
     /// Whether a test has paused the queue to simulate a crash. No requests are taken while it is paused.
     #[cfg(test)]
-    lost: bool,
+    is_paused: bool,
 }
 
 impl Default for State {
@@ -111,11 +111,11 @@ impl Default for State {
             done: 0,
             bytes: 0,
             taken_bytes: 0,
-            truncation: 0,
-            since: Instant::now(),
+            last_truncation: 0,
+            last_progress_at: Instant::now(),
             closed: false,
             #[cfg(test)]
-            lost: false,
+            is_paused: false,
         }
     }
 }
@@ -125,12 +125,12 @@ impl Queue {
     pub(super) fn push(&self, request: Request) {
         let mut state = self.state.lock();
         if state.submitted == state.done {
-            state.since = Instant::now();
+            state.last_progress_at = Instant::now();
         }
         state.submitted += 1;
-        state.bytes += request.size() + limits::REQUEST_BYTES;
+        state.bytes += request.size() + limits::REQUEST_OVERHEAD_BYTES;
         if matches!(request, Request::Truncate(_)) {
-            state.truncation = state.submitted;
+            state.last_truncation = state.submitted;
         }
         state.requests.push_back(request);
         drop(state);
@@ -144,7 +144,7 @@ impl Queue {
     }
 
     /// Waits until the queue has room for another append. Only one task may wait at a time.
-    pub(super) async fn room(&self) {
+    pub(super) async fn wait_for_room(&self) {
         while !self.has_room() {
             // `Notify` stores a permit, so a notification that arrives after the check is not lost.
             self.freed.notified().await;
@@ -153,14 +153,14 @@ impl Queue {
 
     fn has_room(&self) -> bool {
         let state = self.state.lock();
-        state.closed || state.bytes < limits::BYTES
+        state.closed || state.bytes < limits::QUEUED_BYTES_MAX
     }
 
     /// Submits a request and waits until it is on disk.
-    pub(super) async fn ask(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
-        let (done, answer) = oneshot::channel();
+    pub(super) async fn submit_and_wait(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
+        let (done, result) = oneshot::channel();
         self.push(request(done));
-        answer.await.map_err(|_| io::Error::other("the log is closing"))?
+        result.await.map_err(|_| io::Error::other("the log is closing"))?
     }
 
     /// Waits for requests and takes up to `max_requests` of them, totaling about `max_bytes` at most. Returns an empty
@@ -168,7 +168,7 @@ impl Queue {
     pub(super) fn take(&self, max_requests: usize, max_bytes: usize, until: Option<Instant>) -> Option<PendingWrites> {
         let mut state = self.state.lock();
         #[cfg(test)]
-        while state.lost {
+        while state.is_paused {
             if state.closed {
                 return None;
             }
@@ -179,7 +179,7 @@ impl Queue {
                 let committed = state.committed.take()?;
                 return Some(PendingWrites { requests: Vec::new(), committed: Some(committed) });
             }
-            let is_late = match until {
+            let timed_out = match until {
                 Some(until) => self.filled.wait_until(&mut state, until).timed_out(),
                 None => {
                     self.filled.wait(&mut state);
@@ -187,11 +187,11 @@ impl Queue {
                 }
             };
             #[cfg(test)]
-            if state.lost {
+            if state.is_paused {
                 drop(state);
                 return self.take(max_requests, max_bytes, until);
             }
-            if is_late && state.requests.is_empty() {
+            if timed_out && state.requests.is_empty() {
                 return Some(PendingWrites::default());
             }
         }
@@ -202,7 +202,7 @@ impl Queue {
             bytes += request.size();
             requests.push(request);
         }
-        state.taken_bytes += bytes + requests.len() * limits::REQUEST_BYTES;
+        state.taken_bytes += bytes + requests.len() * limits::REQUEST_OVERHEAD_BYTES;
         // Write the commit index only once the queue is drained, so that it never gets ahead of the entries that it
         // covers.
         let committed = state.requests.is_empty().then(|| state.committed.take()).flatten();
@@ -214,7 +214,7 @@ impl Queue {
         let mut state = self.state.lock();
         state.done += count as u64;
         state.bytes -= std::mem::take(&mut state.taken_bytes);
-        state.since = Instant::now();
+        state.last_progress_at = Instant::now();
         drop(state);
         self.freed.notify_one();
     }
@@ -228,15 +228,15 @@ impl Queue {
 
     /// Stops handing requests to the writer, to simulate a process that dies before they are written.
     #[cfg(test)]
-    pub(super) fn lose(&self) {
-        self.state.lock().lost = true;
+    pub(super) fn pause(&self) {
+        self.state.lock().is_paused = true;
         self.filled.notify_all();
     }
 
     /// Resumes handing requests to the writer after [`Queue::pause`].
     #[cfg(test)]
-    pub(super) fn find(&self) {
-        self.state.lock().lost = false;
+    pub(super) fn resume(&self) {
+        self.state.lock().is_paused = false;
         self.filled.notify_all();
     }
 
@@ -247,15 +247,15 @@ impl Queue {
     }
 
     /// Returns `true` if a truncation has been submitted but not yet finished.
-    pub(super) fn truncates(&self) -> bool {
+    pub(super) fn has_pending_truncation(&self) -> bool {
         let state = self.state.lock();
-        state.truncation > state.done
+        state.last_truncation > state.done
     }
 
     /// Returns how long requests have been pending without any finishing, or `None` if none are pending.
     pub(super) fn stalled_for(&self) -> Option<Duration> {
         let state = self.state.lock();
-        (state.submitted > state.done).then(|| state.since.elapsed())
+        (state.submitted > state.done).then(|| state.last_progress_at.elapsed())
     }
 }
 
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takes_all_that_has_gathered_in_order() {
+    fn takes_queued_requests_in_order() {
         let queue = Queue::default();
         assert_eq!(queue.stalled_for(), None);
         for index in 0..5 {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_index_waits_for_the_work_before_it_and_is_not_lost() {
+    fn commit_index_follows_earlier_requests_and_survives_close() {
         let queue = Queue::default();
         let ids = [1, 2, 3].map(|index| Some(crate::raft::types::log_id(1, index)));
         queue.note_committed(ids[0]);

@@ -30,7 +30,7 @@ mod limits {
     pub(super) const READ_BYTES: usize = 1 << 20;
     /// The maximum number of attempts for a read that races with truncations or purges. The log changes this way only a
     /// few times per election.
-    pub(super) const READ_AGAIN: usize = 100;
+    pub(super) const READ_ATTEMPTS_MAX: usize = 100;
 }
 
 /// A reader of the log; clones and the store see the same entries.
@@ -41,7 +41,7 @@ pub struct LogReader {
 
 impl LogReader {
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
-        for _ in 0..limits::READ_AGAIN {
+        for _ in 0..limits::READ_ATTEMPTS_MAX {
             let (mut found, purged) = {
                 let tail = self.inner.tail.read();
                 (tail.find(range.clone(), max_bytes), tail.purged())
@@ -84,7 +84,7 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
                 continue;
             }
             if entry.log_id.index != range.start + entries.len() as u64 {
-                return Err(hole(&range, &entries));
+                return Err(missing_entry_error(&range, &entries));
             }
             bytes += entry_size(&entry);
             if bytes > max_bytes && !entries.is_empty() {
@@ -98,10 +98,10 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
         rows.next();
     }
     rows.status().map_err(io::Error::other)?;
-    Err(hole(&range, &entries))
+    Err(missing_entry_error(&range, &entries))
 }
 
-fn hole(range: &Range<u64>, entries: &[Entry]) -> io::Error {
+fn missing_entry_error(range: &Range<u64>, entries: &[Entry]) -> io::Error {
     let missing = range.start + entries.len() as u64;
     io::Error::new(io::ErrorKind::InvalidData, format!("entry {missing} of {range:?} is not in the log"))
 }

@@ -48,7 +48,7 @@ pub(super) fn group_key(first: u64) -> [u8; 9] {
 }
 
 /// Returns the first index of the group with this key, or `None` if it is not a group key.
-pub(super) fn group_first(key: &[u8]) -> Option<u64> {
+pub(super) fn group_first_index(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(b"g")?;
     Some(u64::from_be_bytes(digits.try_into().ok()?))
 }
@@ -73,7 +73,7 @@ pub(super) struct Head {
     /// The number of the last batch written to this store. It starts at 1 and is never reset.
     pub(super) number: u64,
     /// The checksum of the vote row, or 0 before the first vote.
-    pub(super) vote_sum: u32,
+    pub(super) vote_checksum: u32,
     /// The id of the last purged entry.
     pub(super) purged: Option<LogId>,
     /// The starting point of the hash chain.
@@ -87,9 +87,9 @@ pub(super) struct Head {
 impl Head {
     /// Encodes the head row.
     pub(super) fn encode(&self) -> Vec<u8> {
-        sealed(HEAD, |out| {
+        encode_with_checksum(HEAD, |out| {
             out.extend_from_slice(&self.number.to_le_bytes());
-            out.extend_from_slice(&self.vote_sum.to_le_bytes());
+            out.extend_from_slice(&self.vote_checksum.to_le_bytes());
             put_log_id(out, self.purged.as_ref());
             out.extend_from_slice(&self.anchor.first.to_le_bytes());
             out.extend_from_slice(&self.anchor.chain.0.to_le_bytes());
@@ -100,10 +100,10 @@ impl Head {
 
     /// Decodes the head row.
     pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
-        let mut body = opened(HEAD, row)?;
+        let mut body = verify_and_strip_checksum(HEAD, row)?;
         let head = Head {
             number: take_u64(&mut body, "the batch number")?,
-            vote_sum: take_u32(&mut body, "the vote's checksum")?,
+            vote_checksum: take_u32(&mut body, "the vote's checksum")?,
             purged: take_log_id(&mut body)?,
             anchor: Anchor {
                 first: take_u64(&mut body, "the anchor's index")?,
@@ -119,12 +119,12 @@ impl Head {
 
 /// Encodes the vote row.
 pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
-    sealed(VOTE, |out| put_vote(out, vote))
+    encode_with_checksum(VOTE, |out| put_vote(out, vote))
 }
 
 /// Decodes the vote row.
 pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
-    let mut body = opened(VOTE, row)?;
+    let mut body = verify_and_strip_checksum(VOTE, row)?;
     let vote = take_vote(&mut body)?;
     finish(&body)?;
     Ok(vote)
@@ -134,19 +134,19 @@ pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
 /// yet.
 ///
 /// The row's own checksum is excluded, because the CRC of any data followed by its CRC is a constant.
-pub(super) fn vote_sum(row: &[u8]) -> u32 {
+pub(super) fn vote_checksum(row: &[u8]) -> u32 {
     let content = row.split_last_chunk::<4>().map_or(row, |(content, _)| content);
     crc32fast::hash(content).max(1)
 }
 
 /// Encodes the row that holds the last committed log id.
 pub(super) fn encode_committed(committed: Option<&LogId>) -> Vec<u8> {
-    sealed(COMMITTED, |out| put_log_id(out, committed))
+    encode_with_checksum(COMMITTED, |out| put_log_id(out, committed))
 }
 
 /// Decodes the row that holds the last committed log id.
 pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
-    let mut body = opened(COMMITTED, row)?;
+    let mut body = verify_and_strip_checksum(COMMITTED, row)?;
     let committed = take_log_id(&mut body)?;
     finish(&body)?;
     Ok(committed)
@@ -154,7 +154,7 @@ pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
 
 /// Encodes the identity row.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
-    sealed(IDENTITY, |out| {
+    encode_with_checksum(IDENTITY, |out| {
         out.extend_from_slice(&identity.store.0.to_le_bytes());
         out.extend_from_slice(&identity.replica.to_le_bytes());
     })
@@ -162,14 +162,14 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
 
 /// Decodes the identity row.
 pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
-    let mut body = opened(IDENTITY, row)?;
+    let mut body = verify_and_strip_checksum(IDENTITY, row)?;
     let store = StoreId(take_u128(&mut body, "the store id")?);
     let replica = take_u64(&mut body, "the replica id")?;
     finish(&body)?;
     Ok(Identity { replica, store })
 }
 
-fn sealed(key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn encode_with_checksum(key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut row = vec![FORMAT];
     write(&mut row);
     let sum = checksum(key, &row);
@@ -177,7 +177,7 @@ fn sealed(key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     row
 }
 
-fn opened(key: &[u8], row: &[u8]) -> Result<Bytes, RowError> {
+fn verify_and_strip_checksum(key: &[u8], row: &[u8]) -> Result<Bytes, RowError> {
     let Some((content, sum)) = row.split_last_chunk::<4>() else { return Err(RowError::Checksum) };
     if u32::from_le_bytes(*sum) != checksum(key, content) {
         return Err(RowError::Checksum);
@@ -204,7 +204,7 @@ mod tests {
     fn head() -> Head {
         Head {
             number: 77,
-            vote_sum: 5,
+            vote_checksum: 5,
             purged: Some(log_id(1, 9)),
             anchor: Anchor { first: 10, chain: ChainValue(1 << 100) },
             last: Some(log_id(2, 12)),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_back_as_they_went() {
+    fn rows_round_trip() {
         assert_eq!(Head::decode(&head().encode()), Ok(head()));
         assert_eq!(Head::decode(&Head::default().encode()), Ok(Head::default()));
         let vote = Vote::new(4, 2);
@@ -226,22 +226,22 @@ mod tests {
     }
 
     #[test]
-    fn votes_have_different_sums() {
+    fn different_votes_have_different_checksums() {
         let votes = [Vote::new(1, 1), Vote::new(1, 2), Vote::new(2, 1), Vote::new_committed(2, 1)];
-        let mut sums = votes.map(|vote| vote_sum(&encode_vote(&vote))).to_vec();
+        let mut sums = votes.map(|vote| vote_checksum(&encode_vote(&vote))).to_vec();
         sums.sort_unstable();
         sums.dedup();
         assert_eq!(sums.len(), votes.len());
     }
 
     #[test]
-    fn a_changed_row_is_told() {
+    fn detects_corrupted_rows() {
         let row = head().encode();
-        for at in 0..row.len() {
+        for offset in 0..row.len() {
             let mut changed = row.clone();
-            changed[at] ^= 0x10;
-            assert!(Head::decode(&changed).is_err(), "byte {at}");
-            assert!(Head::decode(&row[..at]).is_err(), "cut at {at}");
+            changed[offset] ^= 0x10;
+            assert!(Head::decode(&changed).is_err(), "byte {offset}");
+            assert!(Head::decode(&row[..offset]).is_err(), "cut at {offset}");
         }
         assert_eq!(decode_vote(&row), Err(RowError::Checksum), "a row under another key");
     }
@@ -251,7 +251,7 @@ mod tests {
         let keys = [0, 1, 255, 256, u64::MAX].map(group_key);
         assert!(keys.is_sorted());
         assert!(keys.iter().all(|key| GROUPS_BEGIN < &key[..] && &key[..] < GROUPS_END));
-        assert_eq!(keys.map(|key| group_first(&key)), [Some(0), Some(1), Some(255), Some(256), Some(u64::MAX)]);
-        assert_eq!(group_first(HEAD), None);
+        assert_eq!(keys.map(|key| group_first_index(&key)), [Some(0), Some(1), Some(255), Some(256), Some(u64::MAX)]);
+        assert_eq!(group_first_index(HEAD), None);
     }
 }

@@ -37,15 +37,15 @@ use crate::raft::types::StoreId;
 
 /// The minimum time between two syncs of the seal file. Writing the file is cheap, but syncing it competes with the
 /// log's own syncs.
-const SYNC_EVERY: Duration = Duration::from_millis(100);
+const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-const OPEN: u64 = 1 << 63;
+const OPEN_FLAG: u64 = 1 << 63;
 
 const MAGIC: [u8; 8] = *b"remuda\x00\x01";
 const SLOT_BYTES: usize = 8 + 16 + 8 + 4;
 /// The distance between the two slots in bytes. They are in separate pages so that one torn write cannot damage both.
-const SLOT_STEP: u64 = 4096;
-const FILE_BYTES: u64 = 2 * SLOT_STEP;
+const SLOT_STRIDE: u64 = 4096;
+const FILE_BYTES: u64 = 2 * SLOT_STRIDE;
 
 /// An error from reading the seal file.
 #[derive(Debug, Error)]
@@ -68,7 +68,7 @@ pub(super) struct Seal {
     store: StoreId,
     number: u64,
     /// The index of the slot that may be overwritten. The other slot is valid and synced.
-    free: u64,
+    writable_slot: u64,
 }
 
 impl Seal {
@@ -88,15 +88,15 @@ impl Seal {
         // A killed process may have left unsynced writes, so sync both slots first.
         file.sync_data()?;
         let (a, b) = (read_slot(&file, 0)?, read_slot(&file, 1)?);
-        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN)));
-        let ((store, number), free) = match (a, b) {
+        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN_FLAG)));
+        let ((store, number), writable_slot) = match (a, b) {
             (Some(a), Some(b)) if a.0 != b.0 => return Err(SealError::TwoStores(a.0, b.0)),
             (Some(a), Some(b)) if a.1 < b.1 => (b, 0),
             (Some(a), _) => (a, 1),
             (None, Some(b)) => (b, 0),
             (None, None) => return Err(SealError::NoValidSlot),
         };
-        Ok(Seal { file, store, number, free })
+        Ok(Seal { file, store, number, writable_slot })
     }
 
     /// Returns the id of the store that the seal belongs to.
@@ -110,39 +110,39 @@ impl Seal {
     }
 
     /// Records that the log is open.
-    pub(super) fn begin(&mut self) -> io::Result<()> {
+    pub(super) fn mark_open(&mut self) -> io::Result<()> {
         self.write(self.number)?;
         self.file.sync_data()?;
-        self.synced();
+        self.switch_slot();
         Ok(())
     }
 
     /// Records that the log was closed cleanly and is complete without its journal.
-    fn end(&mut self) -> io::Result<()> {
+    fn mark_closed(&mut self) -> io::Result<()> {
         for _ in 0..2 {
-            self.file.write_all_at(&slot(self.store, self.number), self.free * SLOT_STEP)?;
+            self.file.write_all_at(&slot(self.store, self.number), self.writable_slot * SLOT_STRIDE)?;
             self.file.sync_data()?;
-            self.synced();
+            self.switch_slot();
         }
         Ok(())
     }
 
     fn write(&mut self, number: u64) -> io::Result<()> {
-        self.file.write_all_at(&slot(self.store, number | OPEN), self.free * SLOT_STEP)?;
+        self.file.write_all_at(&slot(self.store, number | OPEN_FLAG), self.writable_slot * SLOT_STRIDE)?;
         self.number = number;
         Ok(())
     }
 
     /// Switches to the other slot. Call this after the slot that was last written has been synced.
-    fn synced(&mut self) {
-        self.free = 1 - self.free;
+    fn switch_slot(&mut self) {
+        self.writable_slot = 1 - self.writable_slot;
     }
 }
 
 /// Recreates the seal file in `directory` if it is still copy-on-write, so that it inherits the directory's setting. On
 /// failure, the old file is kept.
-pub(super) fn renew(folder: &Path) {
-    let (path, unfinished) = (folder.join("seal"), folder.join("seal.new"));
+pub(super) fn recreate_if_copy_on_write(directory: &Path) {
+    let (path, unfinished) = (directory.join("seal"), directory.join("seal.new"));
     let renewed = || -> io::Result<()> {
         let mut old = File::open(&path)?;
         if !in_place::copies_on_write(&old)? {
@@ -152,7 +152,7 @@ pub(super) fn renew(folder: &Path) {
         io::copy(&mut old, &mut file)?;
         file.sync_all()?;
         fs::rename(&unfinished, &path)?;
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     };
     if renewed().is_err() {
         let _ = fs::remove_file(unfinished);
@@ -169,9 +169,9 @@ fn slot(store: StoreId, number: u64) -> [u8; SLOT_BYTES] {
     bytes
 }
 
-fn read_slot(file: &File, which: u64) -> io::Result<Option<(StoreId, u64)>> {
+fn read_slot(file: &File, index: u64) -> io::Result<Option<(StoreId, u64)>> {
     let mut bytes = [0; SLOT_BYTES];
-    match file.read_exact_at(&mut bytes, which * SLOT_STEP) {
+    match file.read_exact_at(&mut bytes, index * SLOT_STRIDE) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
@@ -186,7 +186,7 @@ fn read_slot(file: &File, which: u64) -> io::Result<Option<(StoreId, u64)>> {
 /// The log's writer writes each number itself, which is cheaper than waking another thread. Only the syncs, which can
 /// be slow, run on a separate thread.
 #[derive(Debug)]
-pub(super) struct Sealer {
+pub(super) struct SealWriter {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -217,7 +217,7 @@ impl State {
     }
 }
 
-impl Sealer {
+impl SealWriter {
     pub(super) fn new(seal: Seal) -> Self {
         let number = seal.number();
         let state = State { seal, number, dirty: false, syncing: false, closed: false };
@@ -258,15 +258,15 @@ impl Sealer {
                 self.changed.wait(&mut state);
             }
             if !state.dirty {
-                return state.seal.end();
+                return state.seal.mark_closed();
             }
             while !state.closed && !self.changed.wait_until(&mut state, due).timed_out() {}
             state.syncing = true;
             MutexGuard::unlocked(&mut state, || file.sync_data())?;
-            state.seal.synced();
+            state.seal.switch_slot();
             (state.dirty, state.syncing) = (false, false);
             failpoint::hit("log.seal.after_sync");
-            due = Instant::now() + SYNC_EVERY;
+            due = Instant::now() + SYNC_INTERVAL;
             // Write any number that was published during the sync.
             state.write()?;
         }
@@ -278,51 +278,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_torn_slot_leaves_the_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("seal");
+    fn falls_back_to_the_other_slot_if_one_is_torn() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("seal");
         Seal::create(&path, StoreId(7), 1).unwrap();
         let mut seal = Seal::open(&path).unwrap();
         for number in 2..=6 {
             seal.write(number).unwrap();
-            seal.synced();
+            seal.switch_slot();
         }
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        let newest = [0, 1].map(|which| read_slot(&file, which).unwrap().unwrap().1 & !OPEN);
+        let newest = [0, 1].map(|index| read_slot(&file, index).unwrap().unwrap().1 & !OPEN_FLAG);
         assert_eq!(newest, [5, 6]);
-        for at in 0..SLOT_BYTES as u64 {
+        for offset in 0..SLOT_BYTES as u64 {
             let mut byte = [0];
-            file.read_exact_at(&mut byte, SLOT_STEP + at).unwrap();
-            file.write_all_at(&[byte[0] ^ 1], SLOT_STEP + at).unwrap();
-            assert_eq!(Seal::open(&path).unwrap().number(), 5, "offset {at}");
-            file.write_all_at(&byte, SLOT_STEP + at).unwrap();
+            file.read_exact_at(&mut byte, SLOT_STRIDE + offset).unwrap();
+            file.write_all_at(&[byte[0] ^ 1], SLOT_STRIDE + offset).unwrap();
+            assert_eq!(Seal::open(&path).unwrap().number(), 5, "offset {offset}");
+            file.write_all_at(&byte, SLOT_STRIDE + offset).unwrap();
         }
         assert_eq!(Seal::open(&path).unwrap().number(), 6);
     }
 
     #[test]
-    fn to_23df20b_an_open_log_lacks_batches() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("seal");
+    fn open_flag_makes_release_23df20b_reject_the_log() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("seal");
         let highest = |file: &File| {
-            [0, 1].map(|which| read_slot(file, which).unwrap().map_or(0, |slot| slot.1)).into_iter().max()
+            [0, 1].map(|index| read_slot(file, index).unwrap().map_or(0, |slot| slot.1)).into_iter().max()
         };
         Seal::create(&path, StoreId(7), 1).unwrap();
         let mut seal = Seal::open(&path).unwrap();
-        seal.begin().unwrap();
-        assert!(highest(&seal.file) > Some(OPEN));
+        seal.mark_open().unwrap();
+        assert!(highest(&seal.file) > Some(OPEN_FLAG));
         seal.write(5).unwrap();
-        assert!(highest(&seal.file) > Some(OPEN));
+        assert!(highest(&seal.file) > Some(OPEN_FLAG));
         assert_eq!(Seal::open(&path).unwrap().number(), 5);
-        seal.synced();
-        seal.end().unwrap();
+        seal.switch_slot();
+        seal.mark_closed().unwrap();
         assert_eq!(highest(&seal.file), Some(5));
     }
 
     #[test]
     fn no_valid_slot_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("seal");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("seal");
         assert!(matches!(Seal::open(&path), Err(SealError::Io(_))), "absent");
         std::fs::write(&path, []).unwrap();
         assert!(matches!(Seal::open(&path), Err(SealError::NoValidSlot)), "empty");
@@ -332,10 +332,10 @@ mod tests {
 
     #[test]
     fn the_thread_writes_the_last_number_before_it_ends() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("seal");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("seal");
         Seal::create(&path, StoreId(7), 1).unwrap();
-        let sealer = Sealer::new(Seal::open(&path).unwrap());
+        let sealer = SealWriter::new(Seal::open(&path).unwrap());
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| sealer.run());
             (2..100).for_each(|number| sealer.publish(number).unwrap());

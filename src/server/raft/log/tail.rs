@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_the_log_has() {
+    fn finds_entries_by_range_and_size_limit() {
         let tail = tail_of(3..8, usize::MAX);
         assert_eq!(indices(&tail.find(0..100, usize::MAX)), [3, 4, 5, 6, 7]);
         assert_eq!(indices(&tail.find(4..6, usize::MAX)), [4, 5]);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn evicts_only_what_is_written() {
+    fn evicts_only_written_entries() {
         let mut tail = tail_of(0..10, 500);
         tail.evict(2);
         assert_eq!(tail.find(0..100, usize::MAX).cold, 0..3);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn no_entry_is_taken_behind_a_hole() {
+    fn rejects_non_contiguous_entries() {
         let whole = || tail_of(3..8, usize::MAX);
         let (mut purged, mut cut) = (whole(), whole());
         purged.purge(log_id(1, 20));

@@ -28,7 +28,7 @@ use super::LogMetrics;
 use super::chain::{Chain, Draft};
 use super::disk::{Disk, Written};
 use super::queue::{Done, PendingWrites, Queue, Request};
-use super::seal::Sealer;
+use super::seal::SealWriter;
 use super::tail::Tail;
 use super::{open, row};
 use crate::failpoint;
@@ -50,10 +50,10 @@ pub(super) struct Writer {
     pub(super) chain: Chain,
     pub(super) queue: Arc<Queue>,
     pub(super) tail: Arc<parking_lot::RwLock<Tail>>,
-    pub(super) sealer: Arc<Sealer>,
+    pub(super) sealer: Arc<SealWriter>,
     pub(super) metrics: LogMetrics,
     /// The time at which to restore the normal compaction threshold, or `None` once that is done.
-    pub(super) settled_at: Option<Instant>,
+    pub(super) startup_ends_at: Option<Instant>,
     /// The index of the last written entry that RocksDB does not have yet, and the tail's generation when it was
     /// appended.
     pub(super) unevicted: Option<(u64, u64)>,
@@ -61,7 +61,7 @@ pub(super) struct Writer {
 
 /// A summary of one batch's contents, with the callbacks that are waiting for it.
 #[derive(Default)]
-struct Load {
+struct BatchSummary {
     flushed: Vec<IoFlushed>,
     done: Vec<Done>,
     /// The index of the last appended entry, and the tail's generation when it was appended.
@@ -75,7 +75,7 @@ struct Load {
     purge: bool,
 }
 
-impl Load {
+impl BatchSummary {
     fn needs_sync(&self) -> bool {
         // Truncations are synced too, so that the state never gets ahead of them on disk. See
         // `LogHandle::truncations_synced`.
@@ -90,7 +90,7 @@ impl Writer {
             let count = taken.requests.len();
             if count > 0 || taken.committed.is_some() {
                 self.write_batch(taken);
-                self.settle();
+                self.finish_startup_if_due();
             }
             if self.disk.due().is_some_and(|due| due <= Instant::now()) {
                 self.flush_to_rocksdb();
@@ -106,10 +106,10 @@ impl Writer {
 
     /// Restores the normal compaction threshold once the startup period is over. This happens once and takes a few
     /// milliseconds.
-    fn settle(&mut self) {
-        if self.settled_at.is_some_and(|at| at <= Instant::now()) {
-            self.settled_at = None;
-            if let Err(error) = open::merge_as_usual(&self.db) {
+    fn finish_startup_if_due(&mut self) {
+        if self.startup_ends_at.is_some_and(|at| at <= Instant::now()) {
+            self.startup_ends_at = None;
+            if let Err(error) = open::finish_startup(&self.db) {
                 abort("cannot change the settings of the Raft log's database", &error);
             }
         }
@@ -120,7 +120,7 @@ impl Writer {
             // A truncation reads the group that it splits from RocksDB, so flush first.
             self.flush_to_rocksdb();
         }
-        let mut load = Load::default();
+        let mut load = BatchSummary::default();
         let mut draft = Draft::new(&mut self.chain, &self.db);
         for request in requests {
             add_request(request, &mut draft, &mut load);
@@ -131,22 +131,22 @@ impl Writer {
         }
         let batch = draft.finish();
         let number = self.chain.head.number;
-        pass_before_write(&load);
+        hit_failpoints_before_write(&load);
         let written = self.write(number, batch);
-        pass_after_write(&load);
+        hit_failpoints_after_write(&load);
         let needs_sync = load.needs_sync() || matches!(written, Written::Rows);
         if needs_sync {
             self.sync(&written, &load);
-            pass_after_sync(&load);
+            hit_failpoints_after_sync(&load);
         }
-        let (synced, appended, is_loose) = (needs_sync, load.appended, !load.needs_sync());
-        complete(load);
+        let (synced, appended, has_unsynced) = (needs_sync, load.appended, !load.needs_sync());
+        complete_callbacks(load);
         if synced && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);
         }
         self.unevicted = appended.or(self.unevicted);
         match written {
-            Written::Journal(batch) => self.disk.buffer_batch(&batch, is_loose),
+            Written::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),
             Written::Rows => self.evict(),
         }
     }
@@ -170,7 +170,7 @@ impl Writer {
     }
 
     fn write(&mut self, number: u64, batch: WriteBatch) -> Written {
-        let began = Instant::now();
+        let started = Instant::now();
         // Writing and syncing are separate calls, so that a test can crash the process between them.
         let result = if failpoint::fails("log.write") {
             Err(io::Error::other("failpoint log.write"))
@@ -179,12 +179,12 @@ impl Writer {
         };
         let written = result.unwrap_or_else(|error| abort("cannot write to the Raft log", &error));
         self.metrics.batches.inc();
-        self.metrics.write_seconds.observe(began.elapsed().as_secs_f64());
+        self.metrics.write_seconds.observe(started.elapsed().as_secs_f64());
         written
     }
 
-    fn sync(&self, written: &Written, load: &Load) {
-        let began = Instant::now();
+    fn sync(&self, written: &Written, load: &BatchSummary) {
+        let started = Instant::now();
         let result = if failpoint::fails("log.sync") {
             Err(io::Error::other("failpoint log.sync"))
         } else {
@@ -194,7 +194,7 @@ impl Writer {
             abort("cannot sync the Raft log to disk", &error);
         }
         let metrics = &self.metrics;
-        metrics.sync_seconds.observe(began.elapsed().as_secs_f64());
+        metrics.sync_seconds.observe(started.elapsed().as_secs_f64());
         metrics.syncs.inc();
         if load.entries > 0 {
             metrics.entries.inc_by(load.entries);
@@ -207,7 +207,7 @@ impl Writer {
 }
 
 /// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
-fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
+fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
             load.entries += entries.len() as u64;
@@ -236,7 +236,7 @@ fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
     }
 }
 
-fn complete(load: Load) {
+fn complete_callbacks(load: BatchSummary) {
     let append = !load.flushed.is_empty();
     for flushed in load.flushed.into_iter().rev() {
         flushed.io_completed(Ok(()));
@@ -250,7 +250,7 @@ fn complete(load: Load) {
     }
 }
 
-fn pass_before_write(load: &Load) {
+fn hit_failpoints_before_write(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.before_write");
     }
@@ -265,7 +265,7 @@ fn pass_before_write(load: &Load) {
     }
 }
 
-fn pass_after_write(load: &Load) {
+fn hit_failpoints_after_write(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_write");
     }
@@ -283,7 +283,7 @@ fn pass_after_write(load: &Load) {
     }
 }
 
-fn pass_after_sync(load: &Load) {
+fn hit_failpoints_after_sync(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_sync");
     }

@@ -21,31 +21,31 @@ use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, Typ
 use crate::ticks;
 
 /// The interval between two checks of the members.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member counts as reachable if it has responded within this time, or within the leader lease if that is longer.
-const ANSWERED: Duration = Duration::from_secs(1);
+const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 /// How long to wait for a membership change to commit. A deposed leader may never get a response.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest feature level that allows membership changes. From this level on, the voters in digest comparisons follow
 /// the membership.
-pub(super) const LEVEL: u32 = 2;
+pub(super) const MEMBERSHIP_FEATURE_LEVEL: u32 = 2;
 
 /// The state that the leader keeps for membership changes.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Reconciler {
     /// The results of the previous check. The lock is held during a change, so that changes never overlap.
-    pub(super) last: tokio::sync::Mutex<LastLook>,
+    pub(super) last: tokio::sync::Mutex<LastCheck>,
     /// The empty replicas that were waiting to join at the previous check.
     waiting: parking_lot::Mutex<Vec<Member>>,
 }
 
 /// The information that the leader keeps from its previous check of the members.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct LastLook {
+pub(in crate::raft) struct LastCheck {
     term: u64,
     /// The time at which each member was first checked in this term. A member that has never responded counts as silent
     /// since then.
-    since: BTreeMap<ReplicaId, Instant>,
+    first_seen_at: BTreeMap<ReplicaId, Instant>,
     in_step: BTreeSet<ReplicaId>,
     /// The index of the leader's last entry at the previous check, or `None` before the first check.
     last_log: Option<u64>,
@@ -66,7 +66,7 @@ impl MembersView {
     }
 
     /// Returns the replica id of the member with the given store id.
-    pub(super) fn number_of(&self, store_id: &str) -> Option<ReplicaId> {
+    pub(super) fn replica_id_of(&self, store_id: &str) -> Option<ReplicaId> {
         let mut members = self.membership.nodes();
         members.find(|(_, member)| member.store_id.to_string() == store_id).map(|(id, _)| *id)
     }
@@ -75,11 +75,11 @@ impl MembersView {
 /// Reconciles the membership periodically until the node stops.
 pub(in crate::raft) async fn run(node: Node) {
     let reconciling = async {
-        let (mut ticks, mut votes) = (ticks::every(LOOK_EVERY), false);
+        let (mut ticks, mut is_voter) = (ticks::every(RECONCILE_INTERVAL), false);
         loop {
             ticks.tick().await;
-            if !votes && node.votes() {
-                votes = true;
+            if !is_voter && node.votes() {
+                is_voter = true;
                 node.delete_removed().await;
             }
             node.reconcile_members().await;
@@ -105,15 +105,15 @@ impl Node {
 
     /// Returns the caller's membership status and acknowledged log index, or `None` unless this replica is a leader
     /// with a quorum.
-    pub(in crate::raft) fn standing_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
+    pub(in crate::raft) fn membership_status_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         let metrics = self.raft().metrics().borrow_watched().clone();
-        let names = |membership: &StoredMembership| {
+        let includes_caller = |membership: &StoredMembership| {
             let member = membership.get_node(&caller.replica_id);
             member.is_some_and(|member| member.store_id.to_string() == caller.store_id)
         };
         // Check the committed membership too, because an uncommitted removal may be rolled back.
-        let is_member = names(&metrics.membership_config) || names(&metrics.committed_membership_config);
+        let is_member = includes_caller(&metrics.membership_config) || includes_caller(&metrics.committed_membership_config);
         let acknowledged =
             metrics.replication.as_ref().and_then(|known| known.get(&caller.replica_id).copied().flatten());
         let acknowledged = acknowledged.filter(|_| is_member).map_or(0, |id| id.index);
@@ -137,24 +137,24 @@ impl Node {
 
     async fn reconcile_members(&self) {
         let mut last = self.inner.reconciler.last.lock().await;
-        let Some(mut look) = self.look_at_members(&mut last).await else {
+        let Some(mut view) = self.inspect_members(&mut last).await else {
             self.inner.reconciler.waiting.lock().clear();
             return;
         };
-        last.last_log = Some(look.log.last);
-        last.in_step = look.progress.iter().filter(|(_, member)| member.is_in_step()).map(|(id, _)| *id).collect();
+        last.last_log = Some(view.log.last);
+        last.in_step = view.progress.iter().filter(|(_, member)| member.is_in_step()).map(|(id, _)| *id).collect();
         let level = self.read_blocking(|state| state.feature_level());
-        let waiting = self.find_waiting(&look, level).await;
+        let waiting = self.find_waiting(&view, level).await;
         self.inner.reconciler.waiting.lock().clone_from(&waiting);
-        if level < LEVEL {
+        if level < MEMBERSHIP_FEATURE_LEVEL {
             return;
         }
-        if plan(look.membership.membership(), &look.progress, &waiting).is_none() {
+        if plan(view.membership.membership(), &view.progress, &waiting).is_none() {
             return;
         }
-        self.check_answers(&mut look).await;
-        if let Some(change) = plan(look.membership.membership(), &look.progress, &waiting)
-            && let Err(error) = self.change_members(&look.membership, change).await
+        self.probe_members(&mut view).await;
+        if let Some(change) = plan(view.membership.membership(), &view.progress, &waiting)
+            && let Err(error) = self.change_members(&view.membership, change).await
         {
             tracing::warn!(error, "the membership could not be changed: trying again");
         }
@@ -162,21 +162,21 @@ impl Node {
 
     /// Updates `view` by querying each member directly, before a change that depends on them. Their last heartbeats may
     /// be a second old, and a new leader does not know their progress yet.
-    pub(super) async fn check_answers(&self, look: &mut MembersView) {
+    pub(super) async fn probe_members(&self, view: &mut MembersView) {
         for (id, _, status) in self.cluster().await {
-            let Some(member) = look.progress.get_mut(&id.0) else { continue };
+            let Some(member) = view.progress.get_mut(&id.0) else { continue };
             match status {
-                Ok(status) => member.behind = member.behind.min(behind(look.log, Some(status.last_log))),
+                Ok(status) => member.behind = member.behind.min(behind(view.log, Some(status.last_log))),
                 Err(_) => member.answers = false,
             }
         }
     }
 
     /// Returns the progress of each member, or `None` unless this replica is a leader with a quorum.
-    pub(super) async fn look_at_members(&self, last: &mut LastLook) -> Option<MembersView> {
+    pub(super) async fn inspect_members(&self, last: &mut LastCheck) -> Option<MembersView> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         if last.term != term {
-            *last = LastLook { term, ..LastLook::default() };
+            *last = LastCheck { term, ..LastCheck::default() };
         }
         // Read the membership from Raft's state, because the metrics may not reflect a recent change yet.
         let effective =
@@ -184,22 +184,22 @@ impl Node {
         let membership = effective.await.ok()?;
         let metrics = self.raft().metrics().borrow_watched().clone();
         let (me, log) = (self.replica_id().0, LogEnds::new(&metrics));
-        let (heard, matched) = (metrics.heartbeat.unwrap_or_default(), metrics.replication.unwrap_or_default());
-        let lately = ANSWERED.max(self.clock().lease());
-        last.since.retain(|id, _| membership.get_node(id).is_some());
+        let (heartbeats, matched) = (metrics.heartbeat.unwrap_or_default(), metrics.replication.unwrap_or_default());
+        let reachable_window = REACHABLE_WINDOW.max(self.clock().lease());
+        last.first_seen_at.retain(|id, _| membership.get_node(id).is_some());
         let progress = membership.nodes().map(|(id, member)| {
-            let since = last.since.entry(*id).or_insert_with(Instant::now).elapsed();
-            let answered = heard.get(id).copied().flatten().map(|at| TypeConfig::now() - at.into_inner());
-            let has = matched.get(id).copied().flatten().map(|id| id.index);
+            let first_seen_at = last.first_seen_at.entry(*id).or_insert_with(Instant::now).elapsed();
+            let answered = heartbeats.get(id).copied().flatten().map(|at| TypeConfig::now() - at.into_inner());
+            let matched_index = matched.get(id).copied().flatten().map(|id| id.index);
             let is_me = *id == me;
-            let silent_for = if is_me { Duration::ZERO } else { answered.unwrap_or(since) };
+            let silent_for = if is_me { Duration::ZERO } else { answered.unwrap_or(first_seen_at) };
             let progress = Progress {
                 peer: self.parties().addresses().current(*id, member).peer,
-                answers: (is_me || answered.is_some()) && silent_for <= lately,
+                answers: (is_me || answered.is_some()) && silent_for <= reachable_window,
                 silent_for,
-                behind: if is_me { 0 } else { behind(log, has) },
+                behind: if is_me { 0 } else { behind(log, matched_index) },
                 was_in_step: last.in_step.contains(id),
-                caught_up: is_me || last.last_log.is_some_and(|last_log| has >= Some(last_log)),
+                caught_up: is_me || last.last_log.is_some_and(|last_log| matched_index >= Some(last_log)),
             };
             (*id, progress)
         });
@@ -209,16 +209,16 @@ impl Node {
 
     /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
     /// feature level.
-    async fn find_waiting(&self, look: &MembersView, level: u32) -> Vec<Member> {
+    async fn find_waiting(&self, view: &MembersView, level: u32) -> Vec<Member> {
         let (me, cluster) = (&self.inner.introduction, self.cluster_id());
         let callers = self.parties().addresses().strangers();
-        let answers = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
-        let waiting = callers.iter().zip(answers).filter_map(|(endpoint, answer)| {
-            let answer = answer.ok()?;
-            let waits = answer.empty && answer.cluster_id == cluster && answer.feature_level_max >= level;
+        let responses = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
+        let waiting = callers.iter().zip(responses).filter_map(|(endpoint, response)| {
+            let response = response.ok()?;
+            let waits = response.empty && response.cluster_id == cluster && response.feature_level_max >= level;
             // Another machine may have taken over the address since the call.
-            let is_there = answer.peer_endpoint == *endpoint;
-            (waits && is_there && look.number_of(&answer.store_id).is_none()).then(|| newcomer(answer))?
+            let has_same_address = response.peer_endpoint == *endpoint;
+            (waits && has_same_address && view.replica_id_of(&response.store_id).is_none()).then(|| newcomer(response))?
         });
         waiting.collect()
     }
@@ -238,23 +238,23 @@ impl Node {
         let change = match change {
             Change::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
             Change::Promote(learners) => ChangeMembers::AddVoterIds(learners),
-            Change::Remove(id) => without(membership, id),
+            Change::Remove(id) => removal_change(membership, id),
             Change::Admit { newcomer, lost } => {
                 let id = self.next_replica_id(membership).await?;
                 admitted = Some(id);
                 let added = ChangeMembers::AddNodes(BTreeMap::from([(id, newcomer)]));
                 match lost {
-                    Some(lost) => ChangeMembers::Batch(vec![without(membership, lost), added]),
+                    Some(lost) => ChangeMembers::Batch(vec![removal_change(membership, lost), added]),
                     None => added,
                 }
             }
         };
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
         let changing = self.raft().change_membership_if(change, false, [unchanged]);
-        match tokio::time::timeout(CHANGE_WITHIN, changing).await {
+        match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
             Ok(Ok(_)) => Ok(admitted),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("it was not committed within {} s", CHANGE_WITHIN.as_secs())),
+            Err(_) => Err(format!("it was not committed within {} s", CHANGE_TIMEOUT.as_secs())),
         }
     }
 
@@ -262,7 +262,7 @@ impl Node {
     /// purpose.
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
         loop {
-            let deadline = Instant::now() + CHANGE_WITHIN;
+            let deadline = Instant::now() + CHANGE_TIMEOUT;
             let mut written = self.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await;
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;
@@ -275,13 +275,13 @@ impl Node {
 }
 
 /// Builds the membership record for an empty replica from its `Identify` response.
-pub(super) fn newcomer(answer: peer::IdentifyResponse) -> Option<Member> {
-    let store_id = answer.store_id.parse().ok()?;
-    Some(Member { peer: answer.peer_endpoint, client: answer.client_endpoint, store_id })
+pub(super) fn newcomer(response: peer::IdentifyResponse) -> Option<Member> {
+    let store_id = response.store_id.parse().ok()?;
+    Some(Member { peer: response.peer_endpoint, client: response.client_endpoint, store_id })
 }
 
-fn without(membership: &StoredMembership, id: ReplicaId) -> ChangeMembers<ReplicaId, Member> {
+fn removal_change(membership: &StoredMembership, id: ReplicaId) -> ChangeMembers<ReplicaId, Member> {
     let ids = BTreeSet::from([id]);
-    let votes = membership.voter_ids().any(|voter| voter == id);
-    if votes { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
+    let is_voter = membership.voter_ids().any(|voter| voter == id);
+    if is_voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
 }

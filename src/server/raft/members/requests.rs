@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::ReplicaId;
 use remuda_wire::raft::v1 as peer;
 
-use super::reconciler::{LEVEL, LastLook, MembersView, newcomer};
+use super::reconciler::{MEMBERSHIP_FEATURE_LEVEL, LastCheck, MembersView, newcomer};
 use super::{Change, QuorumAtRisk, admission, limits, removal};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
@@ -13,9 +13,9 @@ use crate::raft::types::{ASSIGNED_FROM, Member};
 use crate::raft::view::TransferError;
 
 /// How long to wait for a newly started replica to respond and find its cluster.
-const STARTS_WITHIN: Duration = Duration::from_secs(3);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between `Identify` calls to a replica that is starting.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const IDENTIFY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error from adding or removing a member. Except for `Transfer` and `Unknown`, nothing was changed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum MembershipError {
     #[error("this replica is not the leader")]
     NotLeader,
     /// The cluster's feature level is too low for membership changes.
-    #[error("changing members requires feature level {level}, but the cluster is at {0}", level = LEVEL)]
+    #[error("changing members requires feature level {level}, but the cluster is at {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
@@ -69,7 +69,7 @@ pub enum MembershipError {
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.
-    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::VOTERS)]
+    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::VOTERS_MAX)]
     TooMany(usize),
     /// The removal would leave too few responsive, up-to-date voters for a majority.
     #[error("{0}")]
@@ -96,34 +96,34 @@ impl Node {
     /// See [`MembershipError`].
     pub async fn add_replicas(&self, endpoints: &[String]) -> Result<Vec<ReplicaId>, MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
-        let mut look = self.look_whole(&mut last).await?;
-        self.check_founders(&look, endpoints).await?;
-        self.check_answers(&mut look).await;
-        let (until, mut found) = (Instant::now() + STARTS_WITHIN, Vec::new());
+        let mut view = self.inspect_stable_members(&mut last).await?;
+        self.check_founders(&view, endpoints).await?;
+        self.probe_members(&mut view).await;
+        let (until, mut found) = (Instant::now() + STARTUP_TIMEOUT, Vec::new());
         for endpoint in endpoints {
-            found.push(self.check_candidate(&look, endpoint, until).await?);
+            found.push(self.check_candidate(&view, endpoint, until).await?);
         }
         let changes =
-            |look: &MembersView, newcomer: &Member| admission(&look.voters(), &look.progress, newcomer.clone());
+            |view: &MembersView, newcomer: &Member| admission(&view.voters(), &view.progress, newcomer.clone());
         let grows = |found: &&Candidate| match found {
-            Candidate::Newcomer(newcomer) => matches!(changes(&look, newcomer), Change::Admit { lost: None, .. }),
+            Candidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
             Candidate::Member(_) => false,
         };
-        let members = look.progress.len() + found.iter().filter(grows).count();
-        if members > limits::VOTERS {
+        let members = view.progress.len() + found.iter().filter(grows).count();
+        if members > limits::VOTERS_MAX {
             return Err(MembershipError::TooMany(members));
         }
         let mut ids = Vec::new();
         for found in found {
             let id = match found {
                 Candidate::Member(id) => id,
-                Candidate::Newcomer(member) => match look.number_of(&member.store_id.to_string()) {
+                Candidate::Newcomer(member) => match view.replica_id_of(&member.store_id.to_string()) {
                     // The same replica was listed twice.
                     Some(id) => id,
                     None => {
-                        let admitted = self.change_members(&look.membership, changes(&look, &member)).await;
+                        let admitted = self.change_members(&view.membership, changes(&view, &member)).await;
                         let admitted = admitted.map_err(MembershipError::Unknown)?;
-                        look = self.look_whole(&mut last).await?;
+                        view = self.inspect_stable_members(&mut last).await?;
                         admitted.ok_or_else(|| MembershipError::Unknown("no replica id was assigned".to_owned()))?
                     }
                 },
@@ -140,37 +140,37 @@ impl Node {
     /// See [`MembershipError`].
     pub async fn remove_replica(&self, id: ReplicaId, deadline: Instant) -> Result<(), MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
-        let mut look = self.look_whole(&mut last).await?;
-        if look.membership.get_node(&id.0).is_none() {
+        let mut view = self.inspect_stable_members(&mut last).await?;
+        if view.membership.get_node(&id.0).is_none() {
             return Ok(());
         }
-        self.check_answers(&mut look).await;
-        let change = removal(&look.voters(), &look.progress, id.0).map_err(MembershipError::QuorumAtRisk)?;
+        self.probe_members(&mut view).await;
+        let change = removal(&view.voters(), &view.progress, id.0).map_err(MembershipError::QuorumAtRisk)?;
         if id == self.replica_id() {
             self.transfer_leader(None, deadline).await.map_err(MembershipError::Transfer)?;
             return Err(MembershipError::NotLeader);
         }
-        self.change_members(&look.membership, change).await.map_err(MembershipError::Unknown)?;
+        self.change_members(&view.membership, change).await.map_err(MembershipError::Unknown)?;
         Ok(())
     }
 
     /// Completes any half-finished membership change, then returns the progress of the members.
-    async fn look_whole(&self, last: &mut LastLook) -> Result<MembersView, MembershipError> {
-        let look = self.look_at_members(last).await.ok_or(MembershipError::NotLeader)?;
+    async fn inspect_stable_members(&self, last: &mut LastCheck) -> Result<MembersView, MembershipError> {
+        let view = self.inspect_members(last).await.ok_or(MembershipError::NotLeader)?;
         let level = self.read_blocking(|state| state.feature_level());
-        if level < LEVEL {
+        if level < MEMBERSHIP_FEATURE_LEVEL {
             return Err(MembershipError::UpgradeUnfinished(level));
         }
-        if look.membership.get_joint_config().len() < 2 {
-            return Ok(look);
+        if view.membership.get_joint_config().len() < 2 {
+            return Ok(view);
         }
-        self.change_members(&look.membership, Change::Finish).await.map_err(MembershipError::Unknown)?;
-        self.look_at_members(last).await.ok_or(MembershipError::NotLeader)
+        self.change_members(&view.membership, Change::Finish).await.map_err(MembershipError::Unknown)?;
+        self.inspect_members(last).await.ok_or(MembershipError::NotLeader)
     }
 
     /// Checks that no voter would create a second cluster if it lost its disk after the new replicas have joined.
-    async fn check_founders(&self, look: &MembersView, endpoints: &[String]) -> Result<(), MembershipError> {
-        let voters = look.voters();
+    async fn check_founders(&self, view: &MembersView, endpoints: &[String]) -> Result<(), MembershipError> {
+        let voters = view.voters();
         let alone =
             self.cluster().await.into_iter().find(|(id, _, status)| {
                 voters.contains(&id.0) && status.as_ref().is_ok_and(|status| status.founds_alone)
@@ -181,23 +181,23 @@ impl Node {
     }
 
     /// Identifies the replica at `endpoint` and checks that it can be added.
-    async fn check_candidate(&self, look: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
+    async fn check_candidate(&self, view: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
-        let answer = self.await_answer(look, endpoint, until).await.map_err(unreachable)?;
-        if let Some(id) = look.number_of(&answer.store_id) {
+        let response = self.wait_for_identity(view, endpoint, until).await.map_err(unreachable)?;
+        if let Some(id) = view.replica_id_of(&response.store_id) {
             return Ok(Candidate::Member(id));
         }
-        let (level, known) = (self.read_blocking(|state| state.feature_level()), answer.feature_level_max.max(1));
-        let (endpoint, cluster) = (endpoint.to_owned(), answer.cluster_id.clone());
-        if !answer.empty && cluster.is_empty() {
+        let (level, known) = (self.read_blocking(|state| state.feature_level()), response.feature_level_max.max(1));
+        let (endpoint, cluster) = (endpoint.to_owned(), response.cluster_id.clone());
+        if !response.empty && cluster.is_empty() {
             // An empty replica also responds this way until it has opened its data directory.
             return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));
         }
-        if self.was_member(look, &answer) {
+        if self.was_member(view, &response) {
             return Err(unreachable("it still has the data of a removed member; restart it so that it starts empty".to_owned()));
         }
-        if !answer.empty {
-            return Err(MembershipError::NotEmpty { endpoint, replica: answer.replica_id, cluster });
+        if !response.empty {
+            return Err(MembershipError::NotEmpty { endpoint, replica: response.replica_id, cluster });
         }
         if known < level {
             return Err(MembershipError::TooOld { endpoint, known, level });
@@ -208,8 +208,8 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer = newcomer(answer).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
-        Ok(Candidate::Newcomer(self.locate(newcomer, endpoint).await))
+        let newcomer = newcomer(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
+        Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 
     /// Chooses the peer address for a new member: the address that it advertises if it responds there, and otherwise
@@ -217,37 +217,37 @@ impl Node {
     ///
     /// With copied settings, the advertised address is another replica's. The new member would then be unreachable, and
     /// could replace that other replica.
-    async fn locate(&self, newcomer: Member, found_at: String) -> Member {
+    async fn choose_peer_address(&self, newcomer: Member, found_at: String) -> Member {
         if newcomer.peer == found_at {
             return newcomer;
         }
-        let answer = ask(&self.inner.introduction, &newcomer.peer, self.channels()).await;
-        let is_there = answer.is_ok_and(|answer| answer.store_id == newcomer.store_id.to_string());
-        Member { peer: if is_there { newcomer.peer } else { found_at }, ..newcomer }
+        let response = ask(&self.inner.introduction, &newcomer.peer, self.channels()).await;
+        let is_reachable = response.is_ok_and(|response| response.store_id == newcomer.store_id.to_string());
+        Member { peer: if is_reachable { newcomer.peer } else { found_at }, ..newcomer }
     }
 
     /// Returns `true` if the responding replica still has the data of a removed member. It moves that data aside once
     /// it learns of its removal.
-    fn was_member(&self, look: &MembersView, answer: &peer::IdentifyResponse) -> bool {
-        !answer.empty && answer.cluster_id == self.cluster_id() && look.number_of(&answer.store_id).is_none()
+    fn was_member(&self, view: &MembersView, response: &peer::IdentifyResponse) -> bool {
+        !response.empty && response.cluster_id == self.cluster_id() && view.replica_id_of(&response.store_id).is_none()
     }
 
     /// Calls `Identify` on `endpoint` until the replica reports its cluster or the time `until` has passed.
-    async fn await_answer(
+    async fn wait_for_identity(
         &self,
-        look: &MembersView,
+        view: &MembersView,
         endpoint: &str,
         until: Instant,
     ) -> Result<peer::IdentifyResponse, String> {
         loop {
-            let answer = ask(&self.inner.introduction, endpoint, self.channels()).await;
+            let response = ask(&self.inner.introduction, endpoint, self.channels()).await;
             let is_known =
-                |answer: &peer::IdentifyResponse| !answer.cluster_id.is_empty() && !self.was_member(look, answer);
-            let is_up = answer.as_ref().is_ok_and(is_known);
+                |response: &peer::IdentifyResponse| !response.cluster_id.is_empty() && !self.was_member(view, response);
+            let is_up = response.as_ref().is_ok_and(is_known);
             if is_up || Instant::now() >= until {
-                return answer;
+                return response;
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(IDENTIFY_RETRY_INTERVAL).await;
         }
     }
 }

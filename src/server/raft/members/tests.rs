@@ -30,7 +30,7 @@ fn successor(id: ReplicaId) -> Member {
 }
 
 fn progress(id: ReplicaId, is_well: bool) -> Progress {
-    let silent_for = if is_well { Duration::ZERO } else { limits::LOST };
+    let silent_for = if is_well { Duration::ZERO } else { limits::REPLACE_AFTER };
     let peer = member(id).peer;
     Progress { peer, answers: is_well, silent_for, behind: 0, was_in_step: is_well, caught_up: is_well }
 }

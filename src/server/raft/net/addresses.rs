@@ -32,20 +32,20 @@ use crate::raft::view::StopReason;
 
 /// The initial delay between discovery rounds. It is short so that replicas that start together find each other within
 /// one election.
-const ROUND_MIN: Duration = Duration::from_millis(100);
+const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The longest delay between discovery rounds while a member is unresponsive or no leader has responded.
-const ROUND_MISSING: Duration = Duration::from_secs(1);
+const DISCOVERY_INTERVAL_DEGRADED: Duration = Duration::from_secs(1);
 /// The delay between discovery rounds while all members respond.
-const ROUND_CALM: Duration = Duration::from_secs(5);
+const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
 /// The number of rounds without a response after which a warning is logged. A member that is missing for less is
 /// usually just starting late.
-const SILENT_ROUNDS: u32 = 12;
+const WARN_AFTER_ROUNDS: u32 = 12;
 /// The maximum length of an endpoint that a caller advertises.
 const ENDPOINT_BYTES_MAX: usize = 300;
 /// How long a non-member is remembered after its last call. Waiting replicas call every second.
-const STRANGER_AGE_MAX: Duration = Duration::from_secs(5);
+const NON_MEMBER_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of non-members to remember. It is more than an operator would add at once.
-const STRANGERS_MAX: usize = 32;
+const NON_MEMBERS_MAX: usize = 32;
 
 /// The addresses of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -114,8 +114,8 @@ impl PeerAddresses {
     /// Records a call from a non-member that advertises `endpoint`.
     pub fn record_stranger(&self, endpoint: &str) {
         let mut strangers = self.strangers.lock();
-        strangers.retain(|_, called| called.elapsed() < STRANGER_AGE_MAX);
-        if is_usable(endpoint) && (strangers.len() < STRANGERS_MAX || strangers.contains_key(endpoint)) {
+        strangers.retain(|_, called| called.elapsed() < NON_MEMBER_TTL);
+        if is_usable(endpoint) && (strangers.len() < NON_MEMBERS_MAX || strangers.contains_key(endpoint)) {
             strangers.insert(endpoint.to_owned(), Instant::now());
         }
     }
@@ -123,8 +123,8 @@ impl PeerAddresses {
     /// Returns the endpoints of the non-members that have called recently.
     pub fn strangers(&self) -> Vec<String> {
         let strangers = self.strangers.lock();
-        let lately = strangers.iter().filter(|(_, called)| called.elapsed() < STRANGER_AGE_MAX);
-        lately.map(|(endpoint, _)| endpoint.clone()).collect()
+        let recent = strangers.iter().filter(|(_, called)| called.elapsed() < NON_MEMBER_TTL);
+        recent.map(|(endpoint, _)| endpoint.clone()).collect()
     }
 
     /// Returns the addresses in the settings at which a replica of a different cluster responded.
@@ -142,13 +142,13 @@ impl PeerAddresses {
     }
 
     /// Returns the endpoints to try first: the members' current addresses and those in the settings.
-    fn places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
+    fn endpoints(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let present = members.iter().map(|(id, member)| self.current(*id, member).peer);
         present.chain(self.listed.values().cloned()).collect()
     }
 
     /// Returns the endpoints to try for missing members: their original addresses and those that they advertised.
-    fn other_places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
+    fn fallback_endpoints(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let advertised: Vec<String> = self.advertised.lock().values().cloned().collect();
         members.iter().map(|(_, member)| member.peer.clone()).chain(advertised).collect()
     }
@@ -179,12 +179,12 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
 
 /// Keeps the addresses of the other members up to date until the node stops. Stops the node if it has been removed from
 /// the cluster.
-pub(in crate::raft) async fn search(node: Node) {
+pub(in crate::raft) async fn run_discovery(node: Node) {
     let searching = async {
-        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), ROUND_MIN, false);
+        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), DISCOVERY_INTERVAL_MIN, false);
         loop {
-            let answers = ask_members(&node, &mut silent).await;
-            let objection = object(&node, &answers);
+            let answers = identify_members(&node, &mut silent).await;
+            let objection = removal_reason(&node, &answers);
             // Require two objections in a row, because this replica's metrics may briefly lag behind its last
             // acknowledgement.
             if let Some(reason) = objection.clone().filter(|_| objected) {
@@ -193,8 +193,8 @@ pub(in crate::raft) async fn search(node: Node) {
             }
             objected = objection.is_some();
             let has_leader = node.clock().leads_in().is_some() || has_leader(&answers);
-            let is_calm = silent.is_empty() && has_leader && !objected;
-            pause = if is_calm { ROUND_CALM } else { ROUND_MISSING.min(pause * 2) };
+            let is_healthy = silent.is_empty() && has_leader && !objected;
+            pause = if is_healthy { DISCOVERY_INTERVAL_HEALTHY } else { DISCOVERY_INTERVAL_DEGRADED.min(pause * 2) };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = node.parties().addresses().changed.notified() => {}
@@ -213,7 +213,7 @@ pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
 }
 
 /// Returns the reason why this replica must stop, if the leader reports one.
-fn object(node: &Node, answers: &Answers) -> Option<String> {
+fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
     let metrics = node.raft().metrics().borrow_watched().clone();
     let last_log = metrics.last_log_index.unwrap_or(0).max(node.applied().borrow().revision.0);
     let (mut cluster, me) = (node.cluster_id(), &node.inner.introduction);
@@ -227,15 +227,15 @@ fn object(node: &Node, answers: &Answers) -> Option<String> {
 
 /// Calls `Identify` on the other members, and tries fallback addresses for those that do not respond at their current
 /// one.
-async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
+async fn identify_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
     let (me, addresses) = (&node.inner.introduction, node.parties().addresses());
     let members = node.parties().admitted();
     let others = || members.iter().filter(|(id, _)| *id != me.identity.replica);
-    let mut answers = ask_around(me, addresses.places(&members), node.channels()).await;
+    let mut answers = ask_around(me, addresses.endpoints(&members), node.channels()).await;
     if others().any(|(id, member)| find_address(*id, member, &answers).is_none()) {
-        let places = addresses.other_places(&members).into_iter();
-        let places: Vec<String> = places.filter(|place| !answers.contains_key(place)).collect();
-        answers.extend(ask_around(me, places, node.channels()).await);
+        let endpoints = addresses.fallback_endpoints(&members).into_iter();
+        let endpoints: Vec<String> = endpoints.filter(|endpoint| !answers.contains_key(endpoint)).collect();
+        answers.extend(ask_around(me, endpoints, node.channels()).await);
     }
     addresses.record_foreign_addresses(&node.cluster_id(), &answers);
     silent.retain(|id, _| others().any(|(other, _)| other == id));
@@ -247,7 +247,7 @@ async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answ
         }
         let rounds = silent.entry(*id).or_default();
         *rounds += 1;
-        if *rounds == SILENT_ROUNDS {
+        if *rounds == WARN_AFTER_ROUNDS {
             let tried = answers.keys().cloned().collect::<Vec<_>>().join(", ");
             tracing::warn!(
                 replica = id,
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_win_over_the_membership_and_an_answer_over_both() {
+    fn confirmed_address_overrides_settings_and_membership() {
         let me = introduction(1, "new:1");
         let listed = [(1, "new:1"), (2, "b:1"), (3, "c:9")].map(|(id, peer)| (id, peer.to_owned()));
         let addresses = PeerAddresses::new(&me, listed.into());
@@ -292,14 +292,14 @@ mod tests {
         assert_eq!(addresses.current(3, &moved), member("c:9", ""), "its clients' endpoint may have changed as well");
         addresses.record(3, &moved, "c:8");
         addresses.record(3, &moved, "");
-        assert_eq!(addresses.places(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
-        assert_eq!(addresses.other_places(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
+        assert_eq!(addresses.endpoints(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
+        assert_eq!(addresses.fallback_endpoints(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
         addresses.confirm(3, &moved, Address { peer: "c:8".into(), client: "c:7".into() });
         assert_eq!(addresses.current(3, &moved), member("c:8", "c:7"));
     }
 
     #[test]
-    fn a_member_is_where_its_number_and_store_answer() {
+    fn finds_member_by_replica_id_and_store_id() {
         let answer = |id, peer| Ok(introduction(id, peer).answer("c".into(), &[], None));
         let answers = Answers::from([
             ("a:1".to_owned(), Err("refused".to_owned())),
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_another_cluster_are_noted() {
+    fn records_addresses_of_other_clusters() {
         let answer = |cluster: &str| Ok(introduction(2, "b:1").answer(cluster.to_owned(), &[], None));
         let listed = [(1, "a:1"), (2, "b:1"), (3, "c:1")].map(|(id, peer)| (id, peer.to_owned()));
         let addresses = PeerAddresses::new(&introduction(1, "a:1"), listed.into());
@@ -327,12 +327,12 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_remembered_up_to_a_bound() {
+    fn limits_the_number_of_remembered_non_members() {
         let addresses = PeerAddresses::default();
-        for number in 0..2 * STRANGERS_MAX {
+        for number in 0..2 * NON_MEMBERS_MAX {
             addresses.record_stranger(&format!("host-{number}:1"));
         }
         addresses.record_stranger("");
-        assert_eq!(addresses.strangers().len(), STRANGERS_MAX);
+        assert_eq!(addresses.strangers().len(), NON_MEMBERS_MAX);
     }
 }

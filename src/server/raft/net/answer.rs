@@ -11,10 +11,10 @@ use crate::raft::propose::{Committed, LeaderHint, ProposeError, Proposed};
 
 const VERSION: u8 = 1;
 /// The initial buffer capacity, which is enough for most responses.
-const ANSWER_BYTES: usize = 256;
+const INITIAL_CAPACITY: usize = 256;
 
 #[derive(Serialize, Deserialize)]
-enum EncodedAnswer {
+enum EncodedResult {
     Committed { revision: u64, term: u64, ordinal: u32, result: Result<Outcome, Refusal>, first: Option<u64> },
     NoLeader { hint: Option<(u64, String, u64)> },
     NotAccepted { reason: String },
@@ -25,15 +25,15 @@ enum EncodedAnswer {
 pub fn encode(answer: Proposed) -> Bytes {
     let answer = match answer {
         Ok(Committed { revision, term, ordinal, result, first }) => {
-            EncodedAnswer::Committed { revision: revision.0, term, ordinal, result, first: first.map(|first| first.0) }
+            EncodedResult::Committed { revision: revision.0, term, ordinal, result, first: first.map(|first| first.0) }
         }
         Err(ProposeError::NoLeader { hint }) => {
-            EncodedAnswer::NoLeader { hint: hint.map(|hint| (hint.id.0, hint.client, hint.term)) }
+            EncodedResult::NoLeader { hint: hint.map(|hint| (hint.id.0, hint.client, hint.term)) }
         }
-        Err(ProposeError::NotAccepted { reason }) => EncodedAnswer::NotAccepted { reason },
-        Err(ProposeError::Unknown { reason }) => EncodedAnswer::Unknown { reason },
+        Err(ProposeError::NotAccepted { reason }) => EncodedResult::NotAccepted { reason },
+        Err(ProposeError::Unknown { reason }) => EncodedResult::Unknown { reason },
     };
-    let mut bytes = Vec::with_capacity(ANSWER_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
     postcard::to_extend(&answer, bytes).expect("answers hold only types that postcard can encode").into()
 }
@@ -46,15 +46,15 @@ pub fn decode(bytes: &[u8]) -> Proposed {
         _ => return Err(unknown("the leader's response has an unsupported format version".to_owned())),
     };
     match postcard::from_bytes(body).map_err(|error| unknown(format!("cannot decode the leader's response: {error}")))? {
-        EncodedAnswer::Committed { revision, term, ordinal, result, first } => {
+        EncodedResult::Committed { revision, term, ordinal, result, first } => {
             Ok(Committed { revision: Revision(revision), term, ordinal, result, first: first.map(Revision) })
         }
-        EncodedAnswer::NoLeader { hint } => {
+        EncodedResult::NoLeader { hint } => {
             let hint = hint.map(|(id, client, term)| LeaderHint { id: ReplicaId(id), client, term });
             Err(ProposeError::NoLeader { hint })
         }
-        EncodedAnswer::NotAccepted { reason } => Err(ProposeError::NotAccepted { reason }),
-        EncodedAnswer::Unknown { reason } => Err(unknown(reason)),
+        EncodedResult::NotAccepted { reason } => Err(ProposeError::NotAccepted { reason }),
+        EncodedResult::Unknown { reason } => Err(unknown(reason)),
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_come_back_as_they_went() {
+    fn results_round_trip() {
         let first = Some(Revision(4));
         let committed = |result| Ok(Committed { revision: Revision(9), term: 2, ordinal: 3, result, first });
         let hint = Some(LeaderHint { id: ReplicaId(2), client: "h:1".into(), term: 4 });

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_admitted_stores_talk() {
+    fn accepts_calls_only_between_admitted_stores() {
         let nodes = BTreeMap::from([(1, member(11)), (2, member(22))]);
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap();
         let two = party(2, 22);

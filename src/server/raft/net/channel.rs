@@ -21,7 +21,7 @@ const WINDOW_BYTES: u32 = 4 << 20;
 /// next attempt follows soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval between keepalive pings on a connection with requests in flight.
-const KEEPALIVE_EVERY: Duration = Duration::from_millis(500);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a response to a keepalive ping before closing the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -74,7 +74,7 @@ impl Channels {
     fn connect(&self, endpoint: &str) -> Result<Channel, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEPALIVE_EVERY)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES * 2)

@@ -103,7 +103,7 @@ impl PeerService for Service {
         let Some(node) = node else { return Ok(Response::new(introduction.answer(String::new(), &[], None))) };
         let standing = request.caller.as_ref().and_then(|caller| {
             node.parties().record_address(caller, &request.peer_endpoint);
-            node.standing_of(caller)
+            node.membership_status_of(caller)
         });
         let (cluster, members) = (node.parties().cluster(), node.parties().members());
         Ok(Response::new(introduction.answer(cluster, &members, standing)))

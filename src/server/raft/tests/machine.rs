@@ -58,7 +58,7 @@ async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
     };
     log.append((1..=4).map(|index| blank(1, index)), IOFlushed::noop()).await.unwrap();
     apply(&mut machine, blank(1, 1)).await.expect("nothing was truncated").unwrap();
-    log.stand_still();
+    log.pause_writer();
     log.append([blank(1, 5)], IOFlushed::noop()).await.unwrap();
     apply(&mut machine, blank(1, 2)).await.expect("appends are not waited for").unwrap();
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();

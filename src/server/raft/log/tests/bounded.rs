@@ -16,7 +16,7 @@ const WAITS: Duration = Duration::from_millis(500);
 fn appends_wait_for_room_and_nothing_of_them_is_lost() {
     let (_folder, mut store) = new_store();
     runtime().block_on(async {
-        store.stand_still();
+        store.pause_writer();
         let ops: Vec<Op> = (0..100).map(|index| Op::Append(vec![entry(1, index, ENTRY_BYTES)])).collect();
         let mut flushed = Vec::new();
         while let Ok(receiver) = tokio::time::timeout(WAITS, submit(&mut store, &ops[flushed.len()])).await {
@@ -25,7 +25,7 @@ fn appends_wait_for_room_and_nothing_of_them_is_lost() {
         assert!((30..=34).contains(&flushed.len()), "{} MiB wait for a writer that stands still", flushed.len());
         // What is no append has its place: a vote cannot be held up by entries that are not needed yet.
         submit(&mut store, &Op::Committed(crate::raft::types::log_id(1, 3))).await;
-        store.go_on();
+        store.resume_writer();
         for op in &ops[flushed.len()..] {
             flushed.push(submit(&mut store, op).await.expect("an append is acknowledged"));
         }
@@ -42,7 +42,7 @@ fn appends_wait_for_room_and_nothing_of_them_is_lost() {
 fn whoever_waits_for_room_is_let_go_when_the_log_closes() {
     let (_folder, mut store) = new_store();
     runtime().block_on(async {
-        store.stand_still();
+        store.pause_writer();
         fill(&mut store).await;
         let queue = std::sync::Arc::clone(&store.inner.queue);
         let waits = tokio::spawn(async move { queue.room().await });

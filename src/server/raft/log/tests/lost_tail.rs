@@ -186,7 +186,7 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     wait_for("the leader's log on disk", || leader.log.handle().stalled_for().is_none()).await;
 
     // The leader's disk is slow from here on: what it sends, it has not written.
-    leader.log.stand_still();
+    leader.log.pause_writer();
     let write_slowly = tokio::spawn({
         let raft = leader.raft.clone();
         async move { raft.client_write(Payload::from(b"committed".to_vec())).await.map(drop).map_err(drop) }
