@@ -213,7 +213,7 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     }
     let journal = recover_journal(&db, directory, identity.store, options)?;
     if !is_full {
-        spare::take(directory);
+        spare::reserve(directory);
     }
     let head = read_required_row(&db, row::HEAD, "head", Head::decode)?;
     if head.number < seal.number() {
@@ -313,7 +313,7 @@ fn database_options(options: &LogOptions) -> Options {
 /// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used
 /// it.
 pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
-    db.path().parent().into_iter().for_each(spare::take);
+    db.path().parent().into_iter().for_each(spare::reserve);
     db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
 }
 
