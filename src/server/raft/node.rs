@@ -1,9 +1,7 @@
-//! The handle on Raft for the rest of the server.
+//! The handle through which the rest of the server uses Raft. Its public signatures do not expose openraft's types.
 //!
-//! Invariants
-//! * What a linearizable read sees is at or above the revision that a quorum confirmed after the read arrived.
-//!
-//! Never here: openraft's types in a public signature; registry decisions.
+//! # Invariants
+//! * A linearizable read sees at least the revision that a quorum confirmed after the read arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -41,15 +39,15 @@ use super::view::{Leadership, ReadError, RelaySink, Status, StopReason};
 use super::wall_clocks::{OddClocks, WallClocks};
 use crate::transport::Transport;
 
-/// The election that this replica has won.
+/// Information about the election that this replica has won.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Election {
     pub(super) term: u64,
-    /// When the request was sent that a quorum has acknowledged last.
+    /// The send time of the last request that a quorum acknowledged.
     pub(super) acked_at: Option<Instant>,
 }
 
-/// One replica, running. Clones are the same replica.
+/// A handle to a running replica. Clones refer to the same replica.
 #[derive(Clone)]
 pub struct Node {
     pub(super) inner: Arc<Inner>,
@@ -59,44 +57,44 @@ pub struct Node {
 pub(crate) struct WeakNode(Weak<Inner>);
 
 impl WeakNode {
-    /// The replica, if it is still alive.
+    /// Returns the node, or `None` if it has been dropped.
     pub(crate) fn upgrade(&self) -> Option<Node> {
         self.0.upgrade().map(|inner| Node { inner })
     }
 }
 
-/// Looks at the machine and the process of a replica.
+/// A function that reports the status of a replica's host and process.
 pub type HostProbe = Box<dyn Fn() -> peer::HostStatus + Send + Sync>;
 
-/// The node, once there is one and as long as it runs.
+/// A shared cell that holds the node while it is running.
 pub(super) type Slot = Arc<RwLock<Option<Node>>>;
 
 pub(super) struct Inner {
     pub(super) raft: Raft,
     pub(super) shared: Arc<Shared>,
     pub(super) log: LogHandle,
-    /// How much of the log is given up.
+    /// The policy that decides how much of the log is purged.
     pub(super) purge: Arc<PurgePolicy>,
     pub(super) clock: Arc<Clock>,
     pub(super) wall_clocks: WallClocks,
-    /// For how long the guard has seen no progress, in milliseconds.
+    /// How long the stall guard has seen no progress, in milliseconds.
     pub(super) stalled_ms: AtomicU64,
-    /// What followers have answered.
+    /// The record of the latest request that each follower has acknowledged.
     pub(super) answers: Arc<Answers>,
     /// Tells a follower whether its leader may have crashed.
     pub(super) leader_link: Arc<LeaderLink>,
     pub(super) parties: Arc<Parties>,
     pub(super) channels: Arc<Channels>,
-    /// On their way to the leader.
+    /// The stream that forwards this replica's proposals to the leader.
     pub(super) proposals: Proposals,
     pub(super) transport: Transport,
-    /// How this replica introduces itself.
+    /// The identity that this replica reports to other replicas.
     pub(super) introduction: Arc<Introduction>,
     pub(super) reconciler: Reconciler,
     pub(super) batcher: Batcher,
-    /// Leader only: asks the quorum.
+    /// Batches read confirmations with the quorum. Used only on the leader.
     pub(super) confirms: ReadIndex,
-    /// Anywhere: asks the leader.
+    /// Batches requests to the leader for a read index. Used on every replica.
     pub(super) reads: std::sync::OnceLock<ReadIndex>,
     /// The cluster's id, once the state has one.
     pub(super) cluster: std::sync::OnceLock<String>,
@@ -104,23 +102,24 @@ pub(super) struct Inner {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) stop: watch::Sender<Option<StopReason>>,
     pub(super) stop_serving: mpsc::Sender<()>,
-    /// Where the peer port finds the node; emptied when it stops.
+    /// The cell through which the peer service reaches this node. It is cleared on shutdown.
     pub(super) slot: Slot,
-    /// Says where this replica runs, once it serves clients.
+    /// Reports the status of this replica's host. It is set once the replica serves clients.
     pub(super) host: std::sync::OnceLock<HostProbe>,
-    /// Calls of peers that openraft has not answered yet.
+    /// Tracks the peer calls that openraft is still handling.
     pub(super) peer_calls: TaskTracker,
-    /// The data folder, which stays locked.
+    /// The data directory, kept here so that it stays locked.
     pub(super) folder: super::data_dir::DataDir,
 }
 
 impl Node {
-    /// This replica's number.
+    /// Returns this replica's id.
     pub fn replica_id(&self) -> ReplicaId {
         ReplicaId(self.inner.parties.identity().replica)
     }
 
-    /// The cluster's id; empty before there is one. It is in every answer and never changes, so it is kept once it is read.
+    /// Returns the cluster id, or an empty string before bootstrap. The id is cached, because it never changes and
+    /// every response includes it.
     pub fn cluster_id(&self) -> String {
         if let Some(known) = self.inner.cluster.get() {
             return known.clone();
@@ -129,25 +128,26 @@ impl Node {
         found.map_or_else(String::new, |found| self.inner.cluster.get_or_init(|| found).clone())
     }
 
-    /// Reads the registry in memory. Apply waits meanwhile: single keys only.
+    /// Reads the in-memory registry. This blocks the application of entries, so use it only for lookups of single keys.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.inner.shared.read(read)
     }
 
-    /// As [`Node::read`], for tasks of Raft's runtime: while apply holds the registry, the thread runs other tasks.
+    /// Like [`Node::read`], but for tasks on Raft's runtime. Other tasks keep running while this waits for the
+    /// registry's lock.
     pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.inner.shared.read_blocking(read)
     }
 
-    /// The present digest of the registry, and its revision.
+    /// Returns the registry's current revision and digest.
     pub fn digest(&self) -> (Revision, Digest) {
         self.inner.shared.standing()
     }
 
-    /// The present rows on disk, for lists and old events.
+    /// Returns a view of the current rows on disk, for listings and past events.
     ///
     /// # Errors
-    /// [`ReadError::Stopping`] when the database does not answer.
+    /// Returns [`ReadError::Stopping`] if the database cannot be read.
     pub async fn rows(&self) -> Result<Rows, ReadError> {
         self.inner.shared.rows().await.map_err(|error| {
             tracing::error!(%error, "cannot read the state database");
@@ -155,18 +155,20 @@ impl Node {
         })
     }
 
-    /// A snapshot of the present state, for a backup.
+    /// Takes a snapshot of the current state for a backup.
     ///
     /// # Errors
-    /// Any of the file system and of RocksDB.
+    /// Returns any file system or RocksDB error.
     pub async fn take_snapshot(&self) -> io::Result<SnapshotDir> {
         checkpoint::take(&self.inner.shared).await
     }
 
-    /// A revision at or above every write acknowledged before this call, once this replica has applied it.
+    /// Returns a revision that includes every write acknowledged before this call, after waiting for this replica to
+    /// apply it.
     ///
     /// # Errors
-    /// [`ReadError`]; nothing may be read then that claims to be linearizable.
+    /// Returns [`ReadError`] if the revision cannot be confirmed or applied in time. A linearizable read must not be
+    /// served in that case.
     pub async fn read_index(&self, deadline: Instant) -> Result<Revision, ReadError> {
         let reads = self.inner.reads.get().ok_or(ReadError::Stopping)?;
         let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_hint(error))?;
@@ -174,10 +176,10 @@ impl Node {
         Ok(revision)
     }
 
-    /// Waits until memory and rows hold `revision`.
+    /// Waits until `revision` has been applied, both in memory and in the database.
     ///
     /// # Errors
-    /// [`ReadError::Deadline`] if they do not in time.
+    /// Returns [`ReadError::Deadline`] if `deadline` passes first.
     pub async fn wait_applied(&self, revision: Revision, deadline: Instant) -> Result<(), ReadError> {
         let mut applied = self.applied();
         let reached = applied.wait_for(|applied| applied.revision >= revision);
@@ -188,58 +190,61 @@ impl Node {
         }
     }
 
-    /// How far this replica has applied.
+    /// Subscribes to the last revision that this replica has applied.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.inner.shared.applied()
     }
 
-    /// Who leads.
+    /// Subscribes to changes of leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.subscribe()
     }
 
-    /// Log time, and contact with the leader.
+    /// Returns the clock that tracks log time and contact with the leader.
     pub fn clock(&self) -> &Clock {
         &self.inner.clock
     }
 
-    /// The time by the wall clocks of most replicas, in milliseconds since 1970, as this one may be wrong. Zero at first.
+    /// Returns the wall-clock time that most replicas agree on, since this replica's own clock may be wrong. The result
+    /// is in milliseconds since the Unix epoch, or 0 until it is known.
     pub fn wall_ms(&self) -> u64 {
         self.inner.wall_clocks.now(wall_ms(), Instant::now())
     }
 
-    /// Replicas whose wall clocks are not as those of the others.
+    /// Returns the replicas whose wall clocks disagree with the others, or `None` if all agree.
     pub fn odd_clocks(&self) -> Option<OddClocks> {
         self.inner.wall_clocks.odd(wall_ms(), Instant::now())
     }
 
-    /// The present log time, but never before that of `state`. An entry can be ahead of the leader's last message by a
-    /// tick; a follower would show a deadline of that entry as not yet reached.
+    /// Returns the current log time, but never less than that of `state`.
+    ///
+    /// An entry can be one tick ahead of the leader's last message, so a follower might otherwise show a deadline that
+    /// the entry reached as still pending.
     pub fn log_time(&self, state: &State) -> LogTime {
         self.inner.clock.now().max(state.log_time())
     }
 
-    /// The log's writer, for its metrics.
+    /// Returns a handle for monitoring the log's writer.
     pub fn log(&self) -> &LogHandle {
         &self.inner.log
     }
 
-    /// What protects this replica's connections.
+    /// Returns the TLS configuration of this replica's connections.
     pub fn transport(&self) -> &Transport {
         &self.inner.transport
     }
 
-    /// Metrics of replication.
+    /// Returns the replication metrics.
     pub fn metrics(&self) -> &RaftMetrics {
         self.inner.shared.metrics()
     }
 
-    /// True below the disk reserve. Then commands are refused that make the state grow.
+    /// Returns `true` if free disk space is below the reserve. Commands that grow the state are then refused.
     pub fn disk_is_low(&self) -> bool {
         self.inner.shared.disk_is_low.load(Ordering::Relaxed)
     }
 
-    /// The status of this replica.
+    /// Returns the status of this replica.
     pub fn status(&self) -> Status {
         Status {
             replica: self.replica_id(),
@@ -250,26 +255,26 @@ impl Node {
         }
     }
 
-    /// From here on all members are told what `probe` says of this replica's machine.
+    /// Registers `probe`, whose results are included in the status that this replica reports to other members.
     pub fn introduce_host(&self, probe: HostProbe) {
-        // Only the first is asked: a process has one.
+        // Only the first probe is kept. A process registers just one.
         let _ = self.inner.host.set(probe);
     }
 
-    /// The members that vote.
+    /// Returns the ids of the voting members.
     pub fn voters(&self) -> BTreeSet<ReplicaId> {
         let metrics = self.inner.raft.server_metrics().borrow_watched().clone();
         metrics.membership_config.voter_ids().map(ReplicaId).collect()
     }
 
-    /// How many entries each peer has not acknowledged; empty where this replica does not lead. No peer is asked: one
-    /// that is cut off would delay the answer.
+    /// Returns the number of entries that each peer has not acknowledged, or nothing if this replica is not the leader.
+    /// No peer is contacted, because an unreachable one would delay the result.
     pub fn lags(&self) -> Vec<(ReplicaId, u64)> {
         let (log, acknowledged) = self.acknowledged();
         acknowledged.into_iter().map(|(id, has)| (id, log.last.saturating_sub(has))).collect()
     }
 
-    /// What this replica's log has, and the last entry that each peer has acknowledged.
+    /// Returns the index range of this replica's log, and the last index that each peer has acknowledged.
     pub fn acknowledged(&self) -> (LogEnds, BTreeMap<ReplicaId, u64>) {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let log = LogEnds::new(&metrics);
@@ -277,12 +282,13 @@ impl Node {
         (log, peers.map(|(id, has)| (ReplicaId(id), has.map_or(0, |id| id.index))).collect())
     }
 
-    /// How long ago a member has answered this replica as its leader; `None` if it has not, or this one does not lead.
+    /// Returns how long ago `member` last acknowledged this replica as leader, or `None` if it never has or this
+    /// replica is not the leader.
     pub fn heard_ago(&self, member: ReplicaId) -> Option<Duration> {
         self.inner.answers.age(member.0, self.inner.clock.leads_in()?)
     }
 
-    /// Resolves when the process must end.
+    /// Returns a future that resolves with the reason when the process must exit.
     pub fn stopped(&self) -> impl Future<Output = StopReason> + Send + 'static {
         let mut stop = self.inner.stop.subscribe();
         async move {
@@ -293,7 +299,7 @@ impl Node {
         }
     }
 
-    /// Has the process end for this reason. Only the first reason counts.
+    /// Requests that the process exit for `reason`. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: StopReason) {
         self.inner.stop.send_if_modified(|stop| {
             let first = stop.is_none();
@@ -304,22 +310,22 @@ impl Node {
         });
     }
 
-    /// A reference that does not keep it alive.
+    /// Returns a weak reference that does not keep the node alive.
     pub(crate) fn downgrade(&self) -> WeakNode {
         WeakNode(Arc::downgrade(&self.inner))
     }
 
-    /// Whether the process is to end, for whatever reason.
+    /// Returns `true` if the process is stopping, for any reason.
     pub(crate) fn is_stopping(&self) -> bool {
         self.inner.stop.borrow().is_some()
     }
 
-    /// Whether the process ends because it was asked to, and for no other reason.
+    /// Returns `true` if the process is stopping on request, as opposed to after a failure.
     pub(crate) fn is_asked_to_stop(&self) -> bool {
         matches!(*self.inner.stop.borrow(), Some(StopReason::Asked))
     }
 
-    /// Has the others hear for how long work has made no progress here.
+    /// Records how long this replica has made no progress, so that its peers see it in its status.
     pub(crate) fn note_stall(&self, lasts: Duration) {
         self.inner.stalled_ms.store(u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -328,44 +334,46 @@ impl Node {
         &self.inner.shared.disk_is_low
     }
 
-    /// Keeps no more of the log for followers that are being caught up: the disk gets low.
+    /// Stops retaining log entries for followers that are catching up. Called when disk space runs low.
     pub(crate) fn keep_no_log_for_followers(&self) {
         self.inner.purge.forget_followers();
     }
 
-    /// Has a snapshot built if one was refused while the disk was low.
+    /// Triggers a snapshot build if one was skipped while disk space was low.
     pub(crate) fn build_refused_snapshot(&self) {
         if self.inner.shared.snapshot_refused.swap(false, Ordering::Relaxed) {
             self.inner.shared.rebuild.notify_one();
         }
     }
 
-    /// Index up to which entries are committed as far as this replica knows.
+    /// Returns the highest index that this replica knows to be committed.
     pub(crate) fn committed(&self) -> u64 {
         self.inner.raft.data_metrics().borrow_watched().local_committed.map_or(0, |id| id.index)
     }
 
-    /// Counts a peer's call until the token is dropped; the replica's end waits for that. `None` once the replica is
-    /// stopping. The call is counted before that is checked, so that none is missed by the wait.
+    /// Tracks a peer's call until the token is dropped, so that shutdown waits for it. Returns `None` if the replica is
+    /// stopping.
+    ///
+    /// The call is registered before that check, so that the shutdown cannot miss it.
     pub(super) fn track_call(&self) -> Option<TaskTrackerToken> {
         let token = self.inner.peer_calls.token();
         (!self.is_stopping()).then_some(token)
     }
 
-    /// For how long a snapshot has been installing here, if one is. openraft counts its entries as committed from the
-    /// beginning; they are applied at once at the end.
+    /// Returns how long the current snapshot installation has been running, if there is one. openraft counts the
+    /// snapshot's entries as committed from the start, but they are applied only at the end.
     pub(crate) fn installing_for(&self) -> Option<Duration> {
         self.inner.shared.installing.lock().map(|since| since.elapsed())
     }
 
-    /// How far writes of the state's rows are.
+    /// Returns the numbers of submitted and completed writes to the state database.
     pub(crate) fn row_writes(&self) -> Progress {
         self.inner.shared.row_writes()
     }
 
-    /// The election that this replica has won, unless it knows of a later one.
+    /// Returns the election that this replica has won, or `None` if it is not currently the leader.
     ///
-    /// openraft's `as_leader` alone depends on the last vote on disk, which after a restart may be from before it.
+    /// openraft's `as_leader` is not enough, because it relies on the last vote on disk, which may predate a restart.
     pub(super) fn election(&self) -> Option<Election> {
         let term = self.inner.raft.as_leader().ok()?.term();
         let metrics = self.inner.raft.server_metrics().borrow_watched().clone();
@@ -397,12 +405,12 @@ impl Node {
         &self.inner.clock
     }
 
-    /// A revision that the quorum confirms to this replica as the leader.
+    /// Confirms this replica's leadership with a quorum, and returns the revision and term for a linearizable read.
     pub(super) async fn confirm_as_leader(&self, deadline: Instant) -> ReadConfirmation {
         self.inner.confirms.confirm(deadline).await.map_err(|error| self.with_hint(error))
     }
 
-    /// The leader, if one is known.
+    /// Returns the current leader, if one is known.
     pub(super) fn hint(&self) -> Option<LeaderHint> {
         self.inner.leadership.borrow().leader.clone()
     }

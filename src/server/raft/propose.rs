@@ -1,15 +1,13 @@
-//! Proposals: how commands get to the leader's queue (`batch`), and what their callers hear.
+//! Routes proposed commands to the leader's queue (`batch`), and reports their results to the callers.
 //!
 //! ```text
 //!   Node::propose ──> [this replica leads] ──> queue ──> frame ──> log ──> apply ──> Committed
 //!                └──> [it follows] ──one hop──> the leader's queue
 //! ```
 //!
-//! Invariants
-//! * `NoLeader` and `NotAccepted` mean that no entry with the command can exist. All other failures are `Unknown`: the
-//!   command may still be applied later.
-//!
-//! Never here: which gRPC code an error becomes; retries.
+//! # Invariants
+//! * `NoLeader` and `NotAccepted` guarantee that no log entry contains the command. Every other failure is `Unknown`,
+//!   which means that the command may still be applied.
 
 use std::time::{Duration, Instant};
 
@@ -26,81 +24,82 @@ use super::net::channel::MESSAGE_BYTES_MAX;
 use super::node::{Election, Node};
 use super::view::Leadership;
 
-/// How long a call waits for a leader to be known: a usual election.
+/// How long a call waits for a leader to be known. This covers a typical election.
 const ELECTION_PATIENCE: Duration = Duration::from_millis(1_500);
-/// What a hop may take off the caller's deadline: the leader gives up first, so that its answer still arrives.
+/// The amount by which a forwarded proposal's timeout is shortened, so that the leader gives up first and its response
+/// still arrives in time.
 const HOP: Duration = Duration::from_millis(50);
-/// Bytes of commands handed on in one call: what a peer takes, less what stands around them.
+/// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const FORWARDED_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
 
-/// Where the leader is.
+/// The location of the leader, relative to this replica.
 pub(super) enum LeaderLocation {
-    /// It is this replica.
+    /// This replica is the leader.
     Here,
-    /// It is another.
+    /// Another replica is the leader.
     Elsewhere(LeaderHint),
 }
 
 /// The account on whose behalf something is proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposer {
-    /// Its name.
+    /// The name of the account.
     pub account: AccountId,
-    /// SHA-256 of its secret: a new account of the same name is another one.
+    /// The SHA-256 hash of the account's secret. It distinguishes the account from a later one with the same name.
     pub secret: SecretHash,
 }
 
-/// A committed command with the registry's answer.
+/// The position and result of a committed command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Committed {
-    /// The entry that holds the command.
+    /// The revision of the entry that contains the command.
     pub revision: Revision,
     /// The entry's term.
     pub term: u64,
     /// The command's position in its entry.
     pub ordinal: u32,
-    /// What the registry answered. A refusal left every table as it was.
+    /// The registry's result for the command. A refusal means that no table was changed.
     pub result: Result<Outcome, Refusal>,
-    /// The revision of the first answer, where the registry has repeated it.
+    /// For a retried command, the revision at which its result was first produced.
     pub first: Option<Revision>,
 }
 
-/// Where the leader is believed to be.
+/// The replica that is believed to be the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderHint {
-    /// The leader.
+    /// The leader's replica id.
     pub id: ReplicaId,
-    /// Where clients reach it, `host:port`.
+    /// The `host:port` at which clients reach the leader.
     pub client: String,
-    /// The term in which it leads.
+    /// The leader's term.
     pub term: u64,
 }
 
-/// Why there is no answer of the registry.
+/// The reason why a proposal got no result from the registry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No leader is known, or this replica was asked as the leader and is not. The command has no effect.
+    /// No leader is known, or this replica was expected to be the leader and is not. The command has no effect.
     #[error("no leader")]
     NoLeader {
-        /// The replica that may lead.
+        /// The replica that is believed to be the leader, if any.
         hint: Option<LeaderHint>,
     },
     /// The leader did not accept the command. It has no effect.
     #[error("not accepted: {reason}")]
     NotAccepted {
-        /// For people.
+        /// A human-readable explanation.
         reason: String,
     },
     /// The command may have been applied, or may yet be.
     #[error("outcome unknown: {reason}")]
     Unknown {
-        /// For people.
+        /// A human-readable explanation.
         reason: String,
     },
 }
 
 impl ProposeError {
-    /// True where the command has no effect, now or later.
+    /// Returns `true` if the command has had no effect and never will.
     pub fn is_absent(&self) -> bool {
         match self {
             ProposeError::NoLeader { .. } | ProposeError::NotAccepted { .. } => true,
@@ -109,17 +108,18 @@ impl ProposeError {
     }
 }
 
-/// The answer for one request.
+/// The result of proposing one request.
 pub type Proposed = Result<Committed, ProposeError>;
 
 impl Node {
-    /// Proposes `requests` and answers each in the same order, by `deadline`. They keep their order, but others may
-    /// come between them. A replica that does not lead passes them on to the leader.
+    /// Proposes `requests` and returns their results in the same order by `deadline`. The requests are applied in
+    /// order, but others may be interleaved. A follower forwards them to the leader.
     pub fn propose(&self, requests: Vec<Request>, deadline: Instant) -> BoxFuture<'static, Vec<Proposed>> {
         self.propose_for(None, requests, deadline)
     }
 
-    /// As [`propose`](Self::propose), on behalf of an account: nothing is written once its removal was answered.
+    /// Like [`propose`](Self::propose), but on behalf of an account. Nothing is written once the account's removal has
+    /// been acknowledged.
     pub fn propose_for(
         &self,
         proposer: Option<Proposer>,
@@ -139,8 +139,8 @@ impl Node {
         })
     }
 
-    /// Proposes `requests` only while this replica leads in `term`; else `NoLeader`. For the leader's own commands:
-    /// those of a later term are its successor's.
+    /// Proposes `requests` only if this replica is the leader of `term`, and fails with `NoLeader` otherwise. Use this
+    /// for the leader's own commands, which its successor is responsible for in a later term.
     pub fn propose_in_term(
         &self,
         term: u64,
@@ -151,7 +151,7 @@ impl Node {
         Box::pin(async move { node.propose_here(Some(term), requests, deadline).await })
     }
 
-    /// Proposes on this replica or not at all.
+    /// Proposes `requests` on this replica, without forwarding them.
     pub(super) async fn propose_here(
         &self,
         term: Option<u64>,
@@ -161,10 +161,10 @@ impl Node {
         self.hinted(self.inner.batcher.propose(term, requests, deadline).await)
     }
 
-    /// The same for requests that a follower hands on in a frame.
+    /// Proposes the requests in a frame that a follower has forwarded, without forwarding them again.
     ///
     /// # Errors
-    /// This replica does not understand them; nothing of them was proposed.
+    /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.
     pub(super) async fn propose_frame(
         &self,
         term: Option<u64>,
@@ -174,24 +174,27 @@ impl Node {
         Ok(self.hinted(self.inner.batcher.propose_frame(term, frame, deadline).await?))
     }
 
-    /// The term in which this replica, as the leader, may propose on behalf of an account; any where there is none. The leader
-    /// of a term has applied every removal that was answered before, so none that it finds here was removed by then.
+    /// Checks that the proposer's account is still valid, and returns the term to which the proposal must be
+    /// restricted. Returns `None` if there is no proposer.
+    ///
+    /// The leader of a term has applied every account removal that was acknowledged earlier, so the check holds within
+    /// that term.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Fails if this replica is not the leader, or if the account was removed or has expired.
     pub(super) fn vouch(&self, proposer: Option<&Proposer>) -> Result<Option<u64>, ProposeError> {
         let Some(Proposer { account, secret }) = proposer else { return Ok(None) };
         let term = self.inner.clock.leads_in().ok_or(ProposeError::NoLeader { hint: None })?;
         match self.read_blocking(|state| state.role_of(account, secret, self.log_time(state))) {
             Some((_, false)) => Ok(Some(term)),
-            // The replica that asked for it will know by the time of a retry.
+            // The replica that asked for it will know that the account is invalid by the time the client retries.
             Some((_, true)) | None => {
                 Err(ProposeError::NotAccepted { reason: format!("account {account} was removed or has expired") })
             }
         }
     }
 
-    /// The answers with the leader as far as it is known.
+    /// Adds the currently known leader to each `NoLeader` error in `results`.
     fn hinted(&self, mut answers: Vec<Proposed>) -> Vec<Proposed> {
         for answer in &mut answers {
             if let Err(ProposeError::NoLeader { hint }) = answer {
@@ -241,7 +244,7 @@ impl Node {
         let _ = tokio::time::timeout_at(patience.into(), settled).await;
     }
 
-    /// Hands `requests` to `leader`.
+    /// Forwards `requests` to `leader` and returns their results.
     async fn forward(
         &self,
         leader: LeaderHint,
@@ -272,8 +275,8 @@ impl Node {
         }
     }
 
-    /// The leader's answers to the commands of a proposal: over the stream that all calls share, or by a call of its own where the
-    /// leader has an earlier release.
+    /// Sends `proposal` to the leader and returns the encoded results. Uses the shared proposal stream, or a unary call
+    /// if the leader runs an earlier release.
     async fn hand_on(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
         let (id, term) = (leader.id.0, leader.term);
@@ -301,8 +304,8 @@ impl Node {
     }
 }
 
-/// Whether a failed call can have had an effect. The callee's own refusals come before any; so does a connection that
-/// never was.
+/// Classifies a failed call by whether the proposal can have had an effect. It cannot if the leader rejected the call
+/// or no connection was established.
 fn what_failed(status: &Status, hint: Option<LeaderHint>) -> ProposeError {
     match status.code() {
         Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {

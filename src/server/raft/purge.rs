@@ -1,19 +1,21 @@
-//! How much of the log is given up: what a snapshot covers, but for what the settings keep and what followers still need.
+//! Decides how much of the log to purge: everything that a snapshot covers, except for the entries that the settings
+//! retain and those that followers still need.
 //!
 //! ```text
-//!   ─ given up ─┬─ kept for a follower ─┬─ kept always ─┬─ in no snapshot yet ─>
+//!   ─── purged ─┬─ kept for a follower ─┬─ kept always ─┬─ in no snapshot yet ─>
 //!               │                       │               └ the newest snapshot
 //!               │                       └ `raft.log_keep_entries` before it
-//!               └ the snapshot that the follower is sent
+//!               └ the snapshot that is being sent to the follower
 //! ```
-//! A follower that has installed a snapshot needs what the log has after it. While a large state is sent and installed, further
-//! snapshots are built. If the log went with each, the follower would be sent one after the other and never catch up. openraft
-//! can only keep a fixed number of entries, so it purges at the driver's word alone.
 //!
-//! Invariants
-//! * What is kept for a follower goes after `KEPT_FOR`, and when the disk gets low (`guard.rs`): some followers never come.
+//! A follower that has installed a snapshot needs the log entries after it. More snapshots are built while a large
+//! state is being sent and installed. If each one purged the log, the follower would be sent one snapshot after another
+//! and never catch up. openraft can only retain a fixed number of entries, so it purges only when the driver tells it
+//! to.
 //!
-//! Never here: deleting entries (`log`), sending snapshots (`net`).
+//! # Invariants
+//! * Entries retained for a follower are released after `FOLLOWER_RETENTION`, or when disk space runs low (`guard.rs`),
+//!   because some followers never catch up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,34 +25,35 @@ use parking_lot::Mutex;
 
 use super::types::ReplicaId;
 
-/// The log is kept for a follower so long, from when its snapshot is sent: more than a large state takes on a slow link.
+/// How long the log is retained for a follower, from the start of its snapshot transfer. This is longer than a large
+/// state takes on a slow link.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
 
-/// Decides how much of the log is given up.
+/// Decides how much of the Raft log can be purged.
 #[derive(Debug)]
 pub struct PurgePolicy {
-    /// Entries that are kept though a snapshot covers them.
+    /// The number of entries to retain even though a snapshot covers them.
     keep: u64,
     followers: Mutex<Followers>,
 }
 
 #[derive(Debug, Default)]
 struct Followers {
-    /// Where the log ended at the last look.
+    /// The index of the last log entry at the previous check.
     last_log: u64,
-    /// How many snapshots were sent. Numbers them.
+    /// The number of snapshot transfers started so far. It provides their ids.
     sent: u64,
     catching_up: BTreeMap<u64, CatchUp>,
 }
 
-/// A follower that is sent a snapshot, or has just installed it.
+/// A follower that is receiving a snapshot, or is catching up after installing one.
 #[derive(Debug)]
 struct CatchUp {
     follower: ReplicaId,
-    /// The last entry that the snapshot covers.
+    /// The index of the last entry that the snapshot covers.
     covered: u64,
     since: Instant,
-    /// The follower has caught up with this entry; `None` before it has installed the snapshot.
+    /// The index at which the follower counts as caught up, or `None` until it has installed the snapshot.
     goal: Option<u64>,
 }
 
@@ -62,12 +65,12 @@ impl CatchUp {
 }
 
 impl PurgePolicy {
-    /// Nobody is sent a snapshot yet. `keep`: `raft.log_keep_entries`.
+    /// Creates a policy that always retains `keep` entries before the snapshot (`raft.log_keep_entries`).
     pub fn new(keep: u64) -> PurgePolicy {
         PurgePolicy { keep, followers: Mutex::default() }
     }
 
-    /// `follower` is sent the snapshot that covers the log up to this entry.
+    /// Records that `follower` is being sent a snapshot that covers the log up to the index `covered`.
     pub fn begin(self: &Arc<Self>, follower: ReplicaId, covered: u64) -> SnapshotTransfer {
         let mut followers = self.followers.lock();
         followers.sent += 1;
@@ -76,8 +79,9 @@ impl PurgePolicy {
         SnapshotTransfer { policy: Arc::clone(self), number }
     }
 
-    /// The last entry that may be given up, where the newest snapshot covers the log up to `covered`. `acknowledged` says what
-    /// a follower has; `None` for one that does not follow this replica.
+    /// Returns the highest index that may be purged, given that the newest snapshot covers the log up to `covered`.
+    ///
+    /// `acknowledged` returns a follower's last acknowledged index, or `None` if it does not follow this replica.
     pub fn last_given_up(
         &self,
         covered: u64,
@@ -92,13 +96,14 @@ impl PurgePolicy {
         covered.saturating_sub(self.keep).min(needed.unwrap_or(u64::MAX))
     }
 
-    /// Keeps nothing more for those who are catching up now: there is no room for it.
+    /// Stops retaining entries for the followers that are currently catching up, to free disk space.
     pub fn forget_followers(&self) {
         self.followers.lock().catching_up.clear();
     }
 }
 
-/// A snapshot on its way. Where it is dropped before it was installed, nothing more is kept for it.
+/// A guard for a snapshot transfer in progress. Dropping it before the snapshot is installed releases the entries
+/// retained for it.
 #[derive(Debug)]
 pub struct SnapshotTransfer {
     policy: Arc<PurgePolicy>,
@@ -106,7 +111,8 @@ pub struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    /// The follower has installed it, and needs what the log has by now.
+    /// Records that the follower has installed the snapshot. Entries are retained until it reaches the current end of
+    /// the log.
     pub fn installed(self) {
         let mut followers = self.policy.followers.lock();
         let last_log = followers.last_log;
@@ -131,7 +137,7 @@ mod tests {
 
     const NEWCOMER: ReplicaId = 1_042;
 
-    /// Ten entries are kept. The follower is sent the snapshot of 700.
+    /// Creates a policy that retains ten entries, and starts sending a snapshot at index 700.
     fn sending() -> (Arc<PurgePolicy>, SnapshotTransfer) {
         let policy = Arc::new(PurgePolicy::new(10));
         assert_eq!(policy.last_given_up(700, 720, |_| None, Instant::now()), 690);

@@ -1,13 +1,12 @@
-//! Since when a quorum is known to follow this leader. Reads depend on it, log time, and the leader's word on who is a member.
+//! Tracks the latest time at which a quorum is known to have followed this leader. Reads, log time and the leader's
+//! membership reports all depend on it.
 //!
-//! openraft keeps this too, but less exactly. To it, an answer covers every request that ends at the same entry or before,
-//! and a request that only brings a commit index ends where the one with entries before it ended. So the answer to the older
-//! request counts for the newer as well. A leader that was stopped for a while finds old answers when it goes on, although the
-//! others have elected another leader meanwhile. Reads that it answered then would lack what that one has acknowledged.
+//! openraft tracks this too, but less precisely. It lets a response cover every request that ends at the same entry or
+//! earlier. A request that carries only a commit index ends at the same entry as the request before it, so the response
+//! to the older request also counts for the newer one. A leader that was paused could then find old responses when it
+//! resumes, although another leader has been elected meanwhile, and would serve stale reads.
 //!
-//! Here each answer counts for its own request alone, at the time before that was sent.
-//!
-//! Never here: sending (`net`), asking (`read`).
+//! Here, each response counts only for its own request, as of the time just before that request was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,16 +17,16 @@ use tokio::sync::Notify;
 
 use super::types::{ReplicaId, StoredMembership, TypeConfig};
 
-/// A request with entries or without, as it was sent.
+/// The term and send time of an append request or heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sent {
     /// The leader's term.
     pub term: u64,
-    /// The moment before.
+    /// The time just before the request was sent.
     pub at: Instant,
 }
 
-/// The newest request that each follower has answered.
+/// Records the most recent request that each follower has acknowledged.
 #[derive(Debug, Default)]
 pub struct Answers {
     newest: Mutex<BTreeMap<ReplicaId, Sent>>,
@@ -35,7 +34,8 @@ pub struct Answers {
 }
 
 impl Answers {
-    /// Records what a follower has answered to a request. One that knows of a later leader does not follow this one.
+    /// Records a follower's response to the request `sent`. A response with a higher vote is ignored, because that
+    /// follower has moved on to a later leader.
     pub fn record(&self, follower: ReplicaId, sent: Sent, answer: &StreamAppendResult<TypeConfig>) {
         if matches!(answer, Err(StreamAppendError::HigherVote(_))) {
             return;
@@ -49,13 +49,15 @@ impl Answers {
         self.changed.notify_one();
     }
 
-    /// How long ago the request was sent that a follower has answered last in this term.
+    /// Returns the age of the last request that `follower` acknowledged in `term`, or `None` if it has acknowledged
+    /// none.
     pub fn age(&self, follower: ReplicaId, term: u64) -> Option<Duration> {
         let newest = self.newest.lock();
         newest.get(&follower).filter(|sent| sent.term == term).map(|sent| sent.at.elapsed())
     }
 
-    /// The latest time since when a quorum is known to have followed `leader` in this term; `None` if none has yet.
+    /// Returns the latest time at which a quorum is known to have followed `leader` in `term`, or `None` if no quorum
+    /// has yet.
     pub fn followed_at(&self, leader: ReplicaId, term: u64, membership: &StoredMembership) -> Option<Instant> {
         let (newest, now) = (self.newest.lock(), Instant::now());
         let answered = |id: &ReplicaId| match newest.get(id) {
@@ -68,11 +70,11 @@ impl Answers {
             let others = times.len().checked_sub(times.len() / 2 + 1)?;
             times[others]
         };
-        // Of a joint membership both majorities are needed.
+        // A joint membership needs a majority of both voter sets.
         membership.get_joint_config().iter().map(by_majority).min().flatten()
     }
 
-    /// Waits for the next answer. One task may wait at a time.
+    /// Waits until the next response is recorded. Only one task may wait at a time.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -91,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_quorum_follows_since_the_older_of_the_answers_that_it_needs() {
-        // All of it is past.
+        // Use times in the past, because the leader's own time is always the present.
         let (answers, start) = (Answers::default(), Instant::now() - Duration::from_secs(1_000));
         let at = |seconds| start + Duration::from_secs(seconds);
         let answer = |follower, term, seconds| answers.record(follower, Sent { term, at: at(seconds) }, &Ok(None));

@@ -1,13 +1,11 @@
-//! Linearizable reads: one confirmation by the quorum serves all reads that arrived before it.
+//! Confirms linearizable reads. One confirmation by the quorum serves all reads that arrived before it began.
 //!
-//! A leader may have been deposed without knowing it. So the quorum first confirms it, at a revision that is at or
-//! above every write acknowledged before the read began. Reads that arrive during a confirmation wait for the next.
-//! Leases are not used: a follower that restarts forgets that it has granted one.
+//! A leader may have been deposed without knowing it. Before a read, a quorum therefore confirms its leadership, at a
+//! revision that includes every write acknowledged before the read began. Reads that arrive during a confirmation wait
+//! for the next one. Leader leases are not used, because a follower that restarts forgets that it granted one.
 //!
-//! Invariants
+//! # Invariants
 //! * The confirmation for a read began after the read arrived.
-//!
-//! Never here: waiting for this replica to have applied (`node`), asking the leader from a follower.
 
 use std::time::{Duration, Instant};
 
@@ -22,32 +20,32 @@ use super::quorum::Answers;
 use super::types::term_of;
 use super::view::ReadError;
 
-/// Reads that may wait for one confirmation; more are refused.
+/// The maximum number of reads that may wait for one confirmation. Further reads are rejected.
 const READS_MAX: usize = 65_536;
-/// A confirmation that takes longer has failed: there is no quorum, or an election is running.
+/// The timeout for one confirmation. If it expires, there is no quorum or an election is in progress.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(2);
 
 /// A confirmed revision, and the term in which it was confirmed.
 pub type ReadConfirmation = Result<(Revision, u64), ReadError>;
 
-/// Confirms reads, all waiting ones at once.
+/// Batches waiting reads so that they share one confirmation.
 #[derive(Clone)]
 pub struct ReadIndex {
     readers: mpsc::Sender<oneshot::Sender<ReadConfirmation>>,
 }
 
 impl ReadIndex {
-    /// Starts the task that asks by `ask`. It ends when the last handle is dropped.
+    /// Spawns the task that calls `ask` once per batch of reads. The task exits when the last handle is dropped.
     pub fn start(ask: impl Fn() -> BoxFuture<'static, ReadConfirmation> + Send + 'static) -> ReadIndex {
         let (readers, queue) = mpsc::channel(READS_MAX);
         tokio::spawn(run(ask, queue));
         ReadIndex { readers }
     }
 
-    /// A revision confirmed after this call began.
+    /// Returns a revision that was confirmed after this call began.
     ///
     /// # Errors
-    /// [`ReadError::NoLeader`] where no quorum confirms it.
+    /// Returns [`ReadError::NoLeader`] if no quorum confirms it.
     pub async fn confirm(&self, deadline: Instant) -> ReadConfirmation {
         let (reply, answer) = oneshot::channel();
         self.readers.try_send(reply).map_err(|_| ReadError::Stopping)?;
@@ -66,23 +64,25 @@ async fn run(
     while queue.recv_many(&mut readers, READS_MAX).await > 0 {
         let round = tokio::time::timeout(ROUND_MAX, ask()).await;
         let answer = round.unwrap_or(Err(ReadError::NoLeader { hint: None }));
-        // The reader may have gone.
+        // A send fails only if the reader has stopped waiting.
         readers.drain(..).for_each(|reader: oneshot::Sender<ReadConfirmation>| drop(reader.send(answer.clone())));
     }
 }
 
-/// Has the quorum confirm that this replica leads, and up to where every acknowledged write reaches.
+/// Confirms with a quorum that this replica is the leader, and returns a revision that includes every acknowledged
+/// write.
 ///
-/// openraft's own confirmation may rest on an answer from before the question, see `quorum`. So a quorum must also have
-/// answered requests that were sent after it. openraft has sent them: each question makes it send heartbeats.
+/// openraft's own confirmation may rely on a response to an earlier request (see `quorum`). This function therefore
+/// also waits until a quorum has acknowledged requests sent after the call began. openraft sends those as heartbeats
+/// for each confirmation.
 ///
 /// # Errors
-/// [`ReadError::NoLeader`] where it does not.
+/// Returns [`ReadError::NoLeader`] if this replica is not the leader.
 pub async fn ask_quorum(raft: &Raft, answers: &Answers) -> ReadConfirmation {
     let (asked, no_leader) = (Instant::now(), ReadError::NoLeader { hint: None });
     let (revision, term) = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(linearizer) => {
-            // It is of this leader's term: its own first entry, or a later one.
+            // This id belongs to the current leader's term, because it is the leader's first entry or a later one.
             let id = linearizer.read_log_id().log_id();
             (Revision(id.index), term_of(id))
         }
@@ -90,7 +90,8 @@ pub async fn ask_quorum(raft: &Raft, answers: &Answers) -> ReadConfirmation {
     };
     let mut metrics = raft.server_metrics();
     loop {
-        // They may lack the last change of the membership. Its majorities and those before it have a member in common.
+        // The metrics may lack the latest membership change. That is safe, because the majorities before and after a
+        // change overlap.
         let now = metrics.borrow_watched().clone();
         if answers.followed_at(now.id, term, &now.membership_config) >= Some(asked) {
             return Ok((revision, term));

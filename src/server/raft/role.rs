@@ -1,15 +1,14 @@
-//! Opens the data folder, and finds out what the replica is with it.
+//! Opens the data directory at startup and determines the replica's role in the cluster. The decision itself is made in
+//! `bootstrap`.
 //!
 //! ```text
-//!   take the folder ──> open log and state ─┬─> decide ──> a member, or the one that forms the cluster
-//!         ^             ask the others ─────┘    │ └─ nothing to decide yet: ask again
-//!         └── make it anew, with another number or empty ──┘
+//!   lock the directory ──> open log and state ─┬─> decide ──> a member, or the founder that initializes the cluster
+//!         ^                ask the peers ──────┘    │ └─ no decision yet: ask again
+//!         └── recreate it, empty or with a new id ──┘
 //! ```
 //!
-//! Invariants
-//! * A folder is replaced only after its databases are closed.
-//!
-//! Never here: the decision (`bootstrap`).
+//! # Invariants
+//! * A directory is replaced only after its databases have been closed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,13 +35,13 @@ use super::state::folder::Folder;
 use super::state::shared::{Mark, cluster_of};
 use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 
-/// Pause between the first rounds: replicas that are started together find each other soon, and the first election
-/// waits for that.
+/// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
+/// to find each other.
 const ROUND_MIN: Duration = Duration::from_millis(25);
-/// The pause doubles up to this.
+/// The upper limit for the delay between rounds, which doubles each time.
 const ROUND_MAX: Duration = Duration::from_secs(1);
 
-/// The opened data folder.
+/// A data directory whose log and state have been opened.
 pub(super) struct OpenData {
     pub(super) folder: DataDir,
     pub(super) log: LogStore,
@@ -50,7 +49,7 @@ pub(super) struct OpenData {
 }
 
 impl OpenData {
-    /// What it has of the cluster; `None` if it is empty.
+    /// Returns a summary of the stored Raft state, or `None` if the replica is empty.
     async fn memory(&self) -> Option<Memory> {
         if self.log.is_empty() {
             return None;
@@ -68,20 +67,20 @@ impl OpenData {
     }
 }
 
-/// The cluster's id; empty if there is none yet. Before the first snapshot the state on disk may lack it, and the log begins
-/// with the command that sets it.
+/// Returns the cluster id, or an empty string if there is none yet. Before the first snapshot, the state on disk may
+/// lack the id, so the start of the log is searched for the bootstrap command.
 async fn find_cluster(log: &LogStore, shared: &Shared) -> String {
     let known = shared.read(cluster_of);
     if !known.is_empty() {
         return known;
     }
     let mut reader = log.clone().get_log_reader().await;
-    // If it cannot be read, openraft says so next.
+    // A read error can be ignored here, because openraft reports it right afterward.
     let entries = reader.limited_get_log_entries(0, u64::MAX).await.unwrap_or_default();
     entries.iter().find_map(find_bootstrap).unwrap_or_default()
 }
 
-/// The cluster's id, if this entry has the command that sets it.
+/// Returns the cluster id if `entry` contains the bootstrap command.
 fn find_bootstrap(entry: &Entry) -> Option<String> {
     let EntryPayload::Normal(payload) = &entry.payload else { return None };
     let frame = Frame::decode(payload.bytes()).ok()?;
@@ -91,7 +90,7 @@ fn find_bootstrap(entry: &Entry) -> Option<String> {
     })
 }
 
-/// The newest members. The log may have later ones than the state on disk.
+/// Returns the latest membership. The log may hold a later one than the state on disk.
 async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
     let (mut members, mut next) = (shared.membership(), shared.standing().0.0);
     let mut reader = log.clone().get_log_reader().await;
@@ -108,22 +107,23 @@ async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
     members
 }
 
-/// What a replica needs to find its role.
+/// The inputs needed to determine a starting replica's role.
 pub(super) struct Search<'a> {
     pub(super) settings: &'a NodeSettings,
     pub(super) hooks: &'a Hooks,
     pub(super) marks: &'a mpsc::UnboundedSender<Mark>,
     pub(super) founders: &'a Founders,
-    /// What the peer port says of this replica.
+    /// The identity that the peer service reports for this replica.
     pub(super) me: &'a ArcSwap<Introduction>,
     pub(super) channels: &'a Channels,
 }
 
 impl Search<'_> {
-    /// Returns the folder once the replica may run with it, and the members if it is to initialize the cluster.
+    /// Waits until the replica may run, and returns its opened data. Also returns the initial members if this replica
+    /// must initialize the cluster.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// See [`StartError`].
     pub(super) async fn find_role(
         &self,
         mut folder: DataDir,
@@ -164,7 +164,7 @@ impl Search<'_> {
                         if reason != logged {
                             tracing::info!(%reason, "waiting to become a member");
                             logged.clone_from(&reason);
-                            // Another change may follow soon.
+                            // Reset the backoff, because one change is often followed by another.
                             pause = ROUND_MIN;
                         }
                         self.hooks.progress.send_replace(reason);
@@ -186,13 +186,14 @@ impl Search<'_> {
         self.me.store(Arc::new(me));
     }
 
-    /// Where others may be. A replica that does not know its number looks for itself as well.
+    /// Returns the peer endpoints to ask. If this replica does not know its id, its own endpoint is included so that it
+    /// can recognize itself.
     fn places(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
         self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned()
     }
 
-    /// Asks the members that the data names: all replicas of the settings may have been replaced.
+    /// Asks the members recorded in the data, because all replicas in the settings may have been replaced.
     async fn ask_members(&self, me: &Introduction, opened: &OpenData, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);
@@ -212,7 +213,7 @@ impl Search<'_> {
             shared.entry_digests.store(entry_digests, Ordering::Relaxed);
             Ok(OpenData { folder, log, shared })
         };
-        // RocksDB says so only in words.
+        // RocksDB reports a permission error only in the message text.
         let is_denied = |error: &StartError| error.to_string().contains("Permission denied");
         blocking(work).await.map_err(|error| match find_inaccessible_file(&root).filter(|_| is_denied(&error)) {
             Some(foreign) => foreign.into(),
@@ -221,7 +222,7 @@ impl Search<'_> {
     }
 }
 
-/// Closes what is open and makes the folder anew.
+/// Closes the databases and recreates the data directory with `make`.
 async fn remake(
     opened: OpenData,
     make: impl FnOnce(DataDir) -> Result<DataDir, DataDirError> + Send + 'static,
@@ -229,7 +230,7 @@ async fn remake(
     blocking(move || make(opened.close()).map_err(StartError::from)).await
 }
 
-/// Does `work` where it may wait for the disk.
+/// Runs `work` on a thread that may block on disk I/O.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
@@ -259,7 +260,7 @@ mod tests {
         let payload = EntryPayload::Normal(Payload::from(frame.encode()));
         let entries = [blank(1, 1), Entry { log_id: log_id(1, 2), payload }, blank(2, 3)];
         log.append(entries, IOFlushed::noop()).await.unwrap();
-        // As after a crash nothing of it was applied.
+        // Nothing has been applied to the state, as after a crash.
         assert_eq!(find_cluster(&log, &shared).await, "build-farm");
     }
 }

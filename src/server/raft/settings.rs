@@ -1,6 +1,4 @@
-//! How a replica's Raft is set up, and what openraft is given of it.
-//!
-//! Never here: where the values come from (`config`).
+//! A replica's Raft settings, and their translation to openraft's configuration.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,39 +10,42 @@ use remuda_registry::ReplicaId;
 
 use crate::transport::Transport;
 
-/// How a replica is set up.
+/// The settings of a replica's Raft node.
 #[derive(Debug, Clone)]
 pub struct NodeSettings {
-    /// Where everything is kept.
+    /// The replica's data directory.
     pub data_dir: PathBuf,
-    /// This replica's number among the founders, where the settings say it. Otherwise its address tells.
+    /// This replica's id among the founders, if the settings specify it. Otherwise it is found by the replica's
+    /// address.
     pub replica_id: Option<ReplicaId>,
-    /// The peer endpoints (`host:port`) of the founders. Later it is asked there for its cluster.
+    /// The peer endpoints (`host:port`) of the founders. An empty replica also looks for an existing cluster at these
+    /// addresses.
     pub peers: BTreeMap<ReplicaId, String>,
-    /// False where an empty replica must not found a cluster.
+    /// Whether this replica may create a new cluster if it is empty.
     pub may_found: bool,
-    /// Where the peer port listens.
+    /// The address on which the peer service listens.
     pub peer_listen: SocketAddr,
-    /// Where other replicas reach this one, `host:port`.
+    /// The `host:port` at which other replicas reach this replica.
     pub peer_advertise: String,
-    /// Where clients reach this replica, `host:port`.
+    /// The `host:port` at which clients reach this replica.
     pub client_advertise: String,
-    /// Entries between two snapshots.
+    /// The number of log entries between two snapshots.
     pub snapshot_threshold: u64,
-    /// Entries kept after a snapshot: followers that lag less catch up from the log.
+    /// The number of entries to retain that a snapshot already covers. Followers that lag by less can catch up from the
+    /// log.
     pub log_keep: u64,
-    /// Free bytes below which what makes the state grow is refused.
+    /// The free disk space, in bytes, below which commands that grow the state are refused.
     pub disk_reserve_bytes: u64,
-    /// Compute the state's digest after each entry.
+    /// Whether to compute the state's digest after each entry.
     pub entry_digests: bool,
-    /// Raft's clocks.
+    /// Raft's heartbeat interval and election timeouts.
     pub timing: Timing,
-    /// What protects connections between replicas.
+    /// The TLS configuration for connections between replicas.
     pub transport: Transport,
 }
 
 impl NodeSettings {
-    /// The defaults for a replica that is reached where it listens.
+    /// Creates default settings for a replica that advertises the address on which it listens.
     pub fn new(
         data_dir: PathBuf,
         replica_id: Option<ReplicaId>,
@@ -69,14 +70,14 @@ impl NodeSettings {
     }
 }
 
-/// Raft's clocks.
+/// Raft's heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// Pause between heartbeats; also their time limit, so above the disk's slowest sync.
+    /// The interval between heartbeats. It is also their timeout, so it should exceed the disk's slowest sync.
     pub heartbeat: Duration,
-    /// Shortest time without a leader before an election.
+    /// The minimum time without contact with a leader before an election starts.
     pub election_min: Duration,
-    /// Longest; also the leader's lease.
+    /// The maximum time without contact with a leader before an election starts. It is also the leader lease.
     pub election_max: Duration,
 }
 
@@ -90,10 +91,10 @@ impl Default for Timing {
     }
 }
 
-/// openraft's settings.
+/// Builds openraft's configuration from `settings`.
 ///
 /// # Errors
-/// Where they do not fit together.
+/// Fails if openraft rejects the combination of values.
 pub(super) fn openraft_config(settings: &NodeSettings) -> Result<Config, ConfigError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let timing = settings.timing;
@@ -105,15 +106,16 @@ pub(super) fn openraft_config(settings: &NodeSettings) -> Result<Config, ConfigE
         heartbeat_min_interval: Some(millis(timing.heartbeat) / 2),
         // A rejoining replica must not raise the term.
         enable_pre_vote: Some(true),
-        // A restarted leader may have sent entries that it does not have: it must be elected anew.
+        // A restarted leader may have sent entries that it never stored, so it must win a new election.
         enable_leader_restore: Some(false),
-        // Else the heartbeats of a leader without a quorum keep the others from electing.
+        // Without this, the heartbeats of a leader that has lost its quorum would keep the others from starting an
+        // election.
         quorum_loss_probe_interval: Some(millis(timing.election_max) * 2),
         allow_log_reversion: None,
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_threshold),
-        // It keeps the whole log until the driver has it purged (`purge.rs`).
+        // openraft keeps the whole log until the driver asks it to purge (see `purge.rs`).
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: 60_000,
         backoff: "50ms 100ms 200ms ...1s".to_owned(),

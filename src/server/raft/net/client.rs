@@ -1,6 +1,4 @@
-//! The network as openraft sees it: a client per follower and purpose.
-//!
-//! Never here: our own calls between replicas (`node`).
+//! Implements openraft's network traits, with one client per follower and kind of traffic.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -33,24 +31,24 @@ use crate::raft::types::{Member, ReplicaId, TypeConfig, Vote};
 
 type Error = RPCError<TypeConfig>;
 
-/// Makes a client for each follower and purpose.
+/// The factory that creates openraft's clients, one per follower and kind of traffic.
 #[derive(Clone)]
 pub struct Network {
-    /// The connections.
+    /// The cached connections to the other replicas.
     pub channels: Arc<Channels>,
-    /// This replica's identity, and the members.
+    /// This replica's identity and its view of the members.
     pub parties: Arc<Parties>,
-    /// The leader's log time and contact, which append messages carry.
+    /// The source of the log time and quorum age that append messages carry.
     pub clock: Arc<Clock>,
-    /// What followers have answered.
+    /// The record of the latest request that each follower has acknowledged.
     pub answers: Arc<Answers>,
-    /// Notified when a snapshot of this replica turns out damaged.
+    /// Notified when one of this replica's snapshots is found to be damaged.
     pub rebuild: Arc<Notify>,
-    /// Keeps the log for followers that are sent a snapshot.
+    /// The policy that retains log entries for followers that are receiving a snapshot.
     pub purge: Arc<PurgePolicy>,
-    /// When an append stream is given up.
+    /// The timeout after which an unresponsive append stream is closed.
     pub stall: StallTimeout,
-    /// Commands that the leader has not answered.
+    /// The number of commands on the leader that are waiting for their results.
     pub pending: Gauge,
 }
 
@@ -76,7 +74,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One follower, for one purpose.
+/// The client for one follower and one kind of traffic.
 pub struct Peer {
     network: Network,
     target: ReplicaId,
@@ -122,7 +120,7 @@ fn garbled(error: DecodeError) -> Error {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotDir;
 
-    /// Never called: `stream_append` is overridden, and openraft has no other caller.
+    /// Always fails. openraft never calls this, because `stream_append` is overridden.
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
@@ -148,7 +146,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 return Ok(futures_util::stream::iter(answer.map(Ok)).boxed());
             }
             let Network { clock, stall, pending, .. } = self.network.clone();
-            // One has just been committed, or is about to be answered.
+            // The leader is busy only if more than one command is pending, because the one just committed is still
+            // counted.
             let input = (input, move || pending.get() > 1);
             let answers = stream::append(self.client()?, self.caller(), self.follower(), clock, input, stall).await?;
             Ok(answers.boxed())

@@ -1,20 +1,20 @@
-//! The bytes in which replicas speak Raft: our own, versioned, and not openraft's serde by accident.
+//! The wire encoding of Raft messages between replicas. It is Remuda's own versioned format, independent of openraft's
+//! serde derives.
 //!
-//! Every body begins with a version. Parts that also stand in the log (entries, votes, log ids) have the log's encoding.
+//! Every message body begins with a version byte. Entries, votes and log ids use the same encoding as in the log.
 //!
 //! ```text
-//! append     1 · vote · previous log id · commit log id · count u32 · entries
-//! appended   1 · 0 · log id  |  1 · 1 · conflicting log id  |  1 · 2 · higher vote
-//! ask        1 · vote · last log id · transfer u8
-//! voted      1 · vote · granted u8 · last log id
-//! hand over  1 · vote · to u64 · last log id
-//! handed     1 · 0  |  1 · 1 · vote · vote  |  1 · 2 · log id · log id
+//! append request     1 · vote · previous log id · commit log id · count u32 · entries
+//! append response    1 · 0 · log id  |  1 · 1 · conflicting log id  |  1 · 2 · higher vote
+//! vote request       1 · vote · last log id · transfer u8
+//! vote response      1 · vote · granted u8 · last log id
+//! transfer request   1 · vote · to u64 · last log id
+//! transfer response  1 · 0  |  1 · 1 · vote · vote  |  1 · 2 · log id · log id
 //! ```
 //!
-//! Invariants
-//! * What is decoded and encoded again gives the same bytes; damage is an error, never a panic.
-//!
-//! Never here: the network.
+//! # Invariants
+//! * Decoding a message and encoding it again gives the same bytes.
+//! * Malformed input causes an error, never a panic.
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{
@@ -28,10 +28,10 @@ use crate::raft::log::encoding::{
 use crate::raft::types::{LogId, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
-/// What an append has before its entries.
+/// The size of an append request without its entries.
 const APPEND_HEAD_BYTES: usize = 1 + 17 + 17 + 17 + 4;
 
-/// Encodes an append.
+/// Encodes an append request.
 pub fn put_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let entries: usize = request.entries.iter().map(entry_size).sum();
     let mut out = Vec::with_capacity(APPEND_HEAD_BYTES + entries);
@@ -45,17 +45,17 @@ pub fn put_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes an append.
+/// Decodes an append request.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_append(body: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let vote = take_vote(&mut input)?;
     let prev_log_id = take_log_id(&mut input)?;
     let leader_commit = take_log_id(&mut input)?;
     let count = input.try_get_u32_le().map_err(|_| DecodeError::Short("the number of entries"))?;
-    // Not reserved: a damaged count must not allocate.
+    // Do not preallocate, because a corrupt count could request a huge allocation.
     let mut entries = Vec::new();
     for _ in 0..count {
         entries.push(take_entry(&mut input)?);
@@ -64,7 +64,7 @@ pub fn take_append(body: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Deco
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-/// Encodes the answer to an append.
+/// Encodes the response to an append request.
 pub fn put_appended(result: &StreamAppendResult<TypeConfig>) -> Bytes {
     let mut out = vec![VERSION];
     match result {
@@ -84,10 +84,10 @@ pub fn put_appended(result: &StreamAppendResult<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes the answer to an append.
+/// Decodes the response to an append request.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_appended(body: Bytes) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let result = match take_kind(&mut input)? {
@@ -112,7 +112,7 @@ pub fn put_ask(request: &VoteRequest<TypeConfig>) -> Bytes {
 /// Decodes a request for a vote.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_ask(body: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let mut request = VoteRequest::new(take_vote(&mut input)?, take_log_id(&mut input)?);
@@ -121,7 +121,7 @@ pub fn take_ask(body: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     Ok(request)
 }
 
-/// Encodes the answer to a request for a vote.
+/// Encodes the response to a vote request.
 pub fn put_voted(response: &VoteResponse<TypeConfig>) -> Bytes {
     let mut out = vec![VERSION];
     put_vote(&mut out, &response.vote);
@@ -130,10 +130,10 @@ pub fn put_voted(response: &VoteResponse<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes the answer to a request for a vote.
+/// Decodes the response to a vote request.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_voted(body: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let vote = take_vote(&mut input)?;
@@ -143,7 +143,7 @@ pub fn take_voted(body: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> 
     Ok(VoteResponse::new(vote, last, granted))
 }
 
-/// Encodes a leader's wish to hand over.
+/// Encodes a leadership transfer request.
 pub fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
     let mut out = vec![VERSION];
     put_vote(&mut out, request.from_leader());
@@ -152,10 +152,10 @@ pub fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes a leader's wish to hand over.
+/// Decodes a leadership transfer request.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_hand_over(body: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let vote = take_vote(&mut input)?;
@@ -165,7 +165,7 @@ pub fn take_hand_over(body: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, 
     Ok(TransferLeaderRequest::new(vote, to, last))
 }
 
-/// Encodes the answer to a leader's wish to hand over.
+/// Encodes the response to a leadership transfer request.
 pub fn put_handed(response: &TransferLeaderResponse<TypeConfig>) -> Bytes {
     let mut out = vec![VERSION];
     match response {
@@ -184,10 +184,10 @@ pub fn put_handed(response: &TransferLeaderResponse<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes the answer to a leader's wish to hand over.
+/// Decodes the response to a leadership transfer request.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, DecodeError> {
     let mut input = versioned(body)?;
     let response = match take_kind(&mut input)? {
@@ -206,17 +206,17 @@ pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, De
     Ok(response)
 }
 
-/// Encodes a vote alone.
+/// Encodes a message that contains only a vote.
 pub fn put_lone_vote(vote: &Vote) -> Bytes {
     let mut out = vec![VERSION];
     put_vote(&mut out, vote);
     out.into()
 }
 
-/// Decodes a vote alone.
+/// Decodes a message that contains only a vote.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_lone_vote(body: Bytes) -> Result<Vote, DecodeError> {
     let mut input = versioned(body)?;
     let vote = take_vote(&mut input)?;
@@ -224,10 +224,10 @@ pub fn take_lone_vote(body: Bytes) -> Result<Vote, DecodeError> {
     Ok(vote)
 }
 
-/// Decodes the answer to a snapshot.
+/// Decodes the response to a snapshot transfer.
 ///
 /// # Errors
-/// [`DecodeError`] if the bytes are none of this version.
+/// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_installed(body: Bytes) -> Result<SnapshotResponse<TypeConfig>, DecodeError> {
     take_lone_vote(body).map(SnapshotResponse::new)
 }

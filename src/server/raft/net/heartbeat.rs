@@ -1,13 +1,11 @@
-//! Heartbeats to one follower, over a stream that stays open.
+//! Sends heartbeats to one follower over a long-lived stream.
 //!
-//! openraft sends each heartbeat as a stream of a single request. Opening and closing ten of them a second would be
-//! most of the work of an idle cluster.
+//! openraft presents each heartbeat as a stream with a single request. Opening and closing ten gRPC streams per second
+//! would be most of the work of an idle cluster.
 //!
-//! Invariants
-//! * A stream is used again only after its last request was answered, so no answer is taken for that of another
-//!   request. A cancelled heartbeat drops its stream.
-//!
-//! Never here: entries (`stream`), when a heartbeat is due.
+//! # Invariants
+//! * A stream is reused only after its last request has received a response, so a response is never matched to the
+//!   wrong request. A cancelled heartbeat drops its stream.
 
 use std::time::Instant;
 
@@ -28,7 +26,7 @@ use crate::raft::types::TypeConfig;
 
 type Error = RPCError<TypeConfig>;
 
-/// The open stream, if there is one.
+/// The heartbeat stream to one follower. It is opened on first use.
 #[derive(Default)]
 pub struct HeartbeatStream(Option<Open>);
 
@@ -38,10 +36,11 @@ struct Open {
 }
 
 impl HeartbeatStream {
-    /// Sends the heartbeat in `input`, and waits for its answer. The first of a stream names the caller.
+    /// Sends the heartbeat from `input` and waits for the response. The first message on a stream identifies the
+    /// caller. Returns `None` if `input` is empty or the follower ends the stream.
     ///
     /// # Errors
-    /// Where no stream can be opened, or this one broke.
+    /// Fails if no stream can be opened or the stream breaks.
     pub async fn send<S>(
         &mut self,
         client: impl FnOnce() -> Result<(PeerClient, peer::Caller), Error>,
@@ -55,7 +54,7 @@ impl HeartbeatStream {
         let Some(request) = input.next().await else { return Ok(None) };
         let sent = Sent { term: request.vote.leader_id.term, at: Instant::now() };
         let mut open = match self.0.take() {
-            // Its other end may have gone: then there is no answer either.
+            // If the follower has closed the stream, the send fails and a new stream is opened.
             Some(open) => open.requests.send(append_message(clock, &request, None)).await.map(|()| open).ok(),
             None => None,
         };

@@ -1,4 +1,4 @@
-//! Calls between replicas: openraft's messages and our own, over gRPC on the peer port.
+//! Calls between replicas over gRPC on the peer port, both for Raft and for Remuda's own needs.
 //!
 //! ```text
 //!   openraft ──> client (one per follower and purpose) ══ append stream, votes, snapshots ══> service ──> openraft
@@ -6,10 +6,8 @@
 //!   node     ──> peers (read index, relay, status) ════════════════════════════════════════> service ──> node
 //! ```
 //!
-//! Heartbeats, entries, snapshots and all other calls have a connection each, so that a snapshot or a burst of entries
-//! cannot delay a heartbeat. Every call names its caller and its callee; see [`caller`].
-//!
-//! Never here: what entries mean; elections.
+//! Heartbeats, entries, snapshots and all other calls each use a separate connection, so that a snapshot or a burst of
+//! entries cannot delay a heartbeat. Every call identifies its caller and its callee, as described in [`caller`].
 
 pub mod addresses;
 pub mod answer;

@@ -1,6 +1,5 @@
-//! A follower's stream to its leader, which carries the commands of all its callers.
-//!
-//! Never here: who leads; what a failure means (`propose`); the leader's end (`proposed`).
+//! The follower's end of the stream that forwards all of its clients' commands to the leader. The leader's end is in
+//! `proposed`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,24 +13,25 @@ use remuda_wire::raft::v1 as peer;
 use super::channel::PeerClient;
 use crate::raft::types::ReplicaId;
 
-/// An idle stream is closed, since both ends of an open one are pinged twice a second.
+/// The limits of the proposal stream. It is closed when idle, because both ends of an open stream are pinged twice a
+/// second.
 const RULES: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
 
-/// The leader in a term.
+/// A leader's replica id and term.
 type Leader = (ReplicaId, u64);
 
 type Stream = CallStream<peer::Proposal, peer::ProposalAnswer>;
 
-/// The stream to the present leader, if there is one.
+/// The proposal stream to the current leader, if one is open.
 #[derive(Default)]
 pub struct Proposals(Mutex<Option<(Leader, Stream)>>);
 
 impl Proposals {
-    /// Sends a proposal to a leader: over the stream that is open, or over a new one. `None` where the leader knows no such
-    /// streams. Needs a tokio runtime.
+    /// Sends `proposal` to `leader`, opening a new stream if necessary. Returns `None` if the leader does not support
+    /// proposal streams. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// Those of `peer_client`, which is asked where a stream has to be opened.
+    /// Returns the error from `peer_client`, which is called only if a stream has to be opened.
     pub fn send(
         &self,
         leader: Leader,
@@ -42,7 +42,7 @@ impl Proposals {
         let stream =
             match present.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.standing(), stream)) {
                 Some((Standing::Open, stream)) => stream,
-                // It cannot have learned them: a replica that was started anew leads in another term.
+                // The leader cannot have been upgraded since, because a restarted replica leads in a different term.
                 Some((Standing::Unserved, _)) => return Ok(None),
                 Some((Standing::Ended, _)) | None => &present.insert((leader, open(peer_client()?))).1,
             };
@@ -53,7 +53,7 @@ impl Proposals {
 }
 
 fn open((mut client, caller): (PeerClient, peer::Caller)) -> Stream {
-    // Only the first message names it.
+    // Only the first message identifies the caller.
     let mut caller = Some(caller);
     Stream::open(RULES, |batches| async move {
         let requests = batches.map(move |proposals| peer::ProposeAllRequest { caller: caller.take(), proposals });

@@ -1,10 +1,9 @@
-//! What followers hand on, as the leader takes it: one proposal, or those of a stream.
+//! The leader's handling of proposals that followers forward, either singly or over a stream. The follower's end is in
+//! `proposals`.
 //!
-//! Invariants
-//! * A proposal is made here or refused, never handed on again.
-//! * The caller's standing is judged again for each message: it may have been removed since the stream was opened.
-//!
-//! Never here: the follower's end (`proposals`).
+//! # Invariants
+//! * A forwarded proposal is proposed or rejected here. It is never forwarded again.
+//! * The caller's membership is checked for each message, because it may have been removed since the stream was opened.
 
 use std::time::{Duration, Instant};
 
@@ -20,18 +19,18 @@ use super::answer;
 use crate::raft::node::Node;
 use crate::raft::propose::Proposer;
 
-/// No call of a peer waits longer: a client's longest wait is an hour.
+/// The longest timeout that a peer may request. It exceeds a client's longest wait, which is one hour.
 const PATIENCE_MAX: Duration = Duration::from_secs(2 * 3_600);
 
-/// The deadline of a peer's call, at most [`PATIENCE_MAX`] from now.
+/// Converts the timeout of a peer's call to a deadline, at most [`PEER_TIMEOUT_MAX`] from now.
 pub(super) fn deadline(timeout_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(timeout_ms).min(PATIENCE_MAX)
 }
 
-/// Proposes the commands of a frame; one answer for each.
+/// Proposes the commands of a forwarded frame and returns one encoded result for each.
 ///
 /// # Errors
-/// Why nothing was proposed.
+/// Fails if the proposal is rejected as a whole, in which case nothing was proposed.
 pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Vec<Bytes>, Status> {
     let refused = |error: &dyn std::fmt::Display| Status::failed_precondition(error.to_string());
     let deadline = deadline(proposal.timeout_ms);
@@ -41,7 +40,7 @@ pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Ve
     Ok(answers.map_err(|error| refused(&error))?.into_iter().map(answer::encode).collect())
 }
 
-/// On whose behalf a peer proposes.
+/// Returns the account on whose behalf `proposal` is made, if any.
 fn proposer_of(proposal: &peer::Proposal) -> Result<Option<Proposer>, Status> {
     if proposal.account.is_empty() {
         return Ok(None);
@@ -51,7 +50,7 @@ fn proposer_of(proposal: &peer::Proposal) -> Result<Option<Proposer>, Status> {
     Ok(Some(Proposer { account: proposal.account.as_str().into(), secret: SecretHash(secret) }))
 }
 
-/// The answers to the proposals of a stream.
+/// Serves a follower's proposal stream, and returns the stream of responses.
 pub(super) fn answers(
     node: Node,
     messages: Streaming<peer::ProposeAllRequest>,
@@ -62,12 +61,12 @@ pub(super) fn answers(
 
 struct Proposed {
     node: Node,
-    /// As the first message names it.
+    /// The caller's identity, from the first message of the stream.
     caller: Option<peer::Caller>,
 }
 
 impl Handler for Proposed {
-    /// The leader's queue bounds them.
+    /// There is no limit here, because the leader's queue already bounds the proposals in flight.
     const UNDER_WAY_MAX: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;
     type Answer = peer::ProposalAnswer;

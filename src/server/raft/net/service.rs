@@ -1,12 +1,11 @@
-//! The peer port: what other replicas may ask of this one.
+//! The gRPC service on the peer port, which handles calls from other replicas.
 //!
-//! It serves `Identify` from the beginning, so that replicas can find each other before Raft runs. All other calls
-//! answer UNAVAILABLE until the node is up; a vote waits a moment for that.
+//! `Identify` is served from the start, so that replicas can find each other before Raft runs. All other calls return
+//! `UNAVAILABLE` until the node is running, though a vote request waits briefly for that.
 //!
-//! Invariants
-//! * Every call but `Identify` passes [`Parties::check`] before it has an effect; Raft's own pass [`Parties::check_raft`].
-//!
-//! Never here: clients.
+//! # Invariants
+//! * Every call except `Identify` passes [`Parties::check`], or [`Parties::check_raft`] for Raft's own calls, before it
+//!   has any effect.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,21 +35,22 @@ use crate::raft::node::{Node, Slot};
 use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
 
-/// A vote waits so long for a replica that starts: less than the shortest election timeout, the vote's own time limit.
+/// How long a vote request waits for a starting replica. This is at most the minimum election timeout, which is also
+/// the request's own timeout.
 const SOON: Duration = Duration::from_millis(200);
-/// Between two checks whether it has started.
+/// The interval at which a waiting vote request checks whether the replica has started.
 const CHECK_EVERY: Duration = Duration::from_millis(5);
 
-/// Serves the other replicas.
+/// The gRPC service that handles calls from other replicas.
 #[derive(Clone)]
 pub struct Service {
-    /// It changes while the replica starts.
+    /// The identity that `Identify` reports. It changes while the replica starts.
     introduction: Arc<ArcSwap<Introduction>>,
     slot: Slot,
 }
 
 impl Service {
-    /// A service that introduces the replica, and does more while `slot` holds the node.
+    /// Creates a service that always serves `Identify`, and serves the other calls while `slot` holds the node.
     pub(in crate::raft) fn new(introduction: Arc<ArcSwap<Introduction>>, slot: Slot) -> Service {
         Service { introduction, slot }
     }
@@ -59,8 +59,8 @@ impl Service {
         self.slot.read().clone().ok_or_else(|| Status::unavailable("the replica is starting or stopping"))
     }
 
-    /// The node, or that of a replica that is about to have one. Replicas that start together are asked for votes while
-    /// they still read the membership, and a refused vote costs an election timeout.
+    /// Returns the node, waiting briefly if the replica is still starting. Replicas that start together receive vote
+    /// requests while they are still reading the membership, and a rejected request costs an election timeout.
     async fn node_soon(&self) -> Result<Node, Status> {
         let begun = Instant::now();
         loop {
@@ -71,14 +71,14 @@ impl Service {
         }
     }
 
-    /// The node, if the caller may speak to it.
+    /// Checks that the caller is a member, and returns the node and the caller's id.
     fn admit(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
         let node = self.node()?;
         let from = node.parties().check(caller)?;
         Ok((node, from))
     }
 
-    /// The node, if the caller may speak to its Raft.
+    /// Checks that the caller may send Raft messages, and returns the node and the caller's id.
     fn admit_raft(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
         let node = self.node()?;
         let from = node.parties().check_raft(caller)?;
@@ -156,7 +156,7 @@ impl PeerService for Service {
         let vote = frame::take_lone_vote(head.vote.clone()).map_err(garbled)?;
         let known = node.raft().server_metrics().borrow_watched().vote;
         if known > vote {
-            // A deposed leader hears it before it has sent everything.
+            // Tell a deposed leader about the higher vote before it sends the whole snapshot.
             return Ok(Response::new(peer::InstallSnapshotResponse { body: frame::put_lone_vote(&known) }));
         }
         let _alone = node.shared().receiving.try_lock();
@@ -214,7 +214,7 @@ impl PeerService for Service {
     });
 }
 
-/// Counts a call until openraft has answered it.
+/// Returns a token that delays shutdown until openraft has handled the call. Fails if the replica is already stopping.
 fn track_call(node: &Node) -> Result<TaskTrackerToken, Status> {
     node.track_call().ok_or_else(|| Status::unavailable("the replica is stopping"))
 }
@@ -227,17 +227,17 @@ fn is_higher_vote(result: &openraft::raft::StreamAppendResult<TypeConfig>) -> bo
     matches!(result, Err(openraft::raft::StreamAppendError::HigherVote(_)))
 }
 
-/// Takes a commit index of a later term out of a request.
+/// Removes the commit index from `request` if it belongs to a later term than the request's vote.
 ///
-/// A leader that has lost its office and won it again may send such a pair: openraft reads the two at different moments. The follower
-/// may still have an entry at this index that the later term overwrote, and would apply that. The later leader's own requests
-/// bring the index again.
+/// A leader that has lost and regained its leadership may send such a request, because openraft reads the two values at
+/// different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
+/// it. Requests from the later term deliver the commit index again.
 fn without_later_commit(mut request: AppendRequest) -> AppendRequest {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
     request
 }
 
-/// What an append message says beside its request, until openraft has accepted that.
+/// The timing information from an append message, kept until openraft has accepted its request.
 struct ReceivedMessage {
     at: Instant,
     quorum_age: Duration,
@@ -245,8 +245,8 @@ struct ReceivedMessage {
     log_time: LogTime,
 }
 
-/// The requests of one append stream, checked and decoded. An invalid one ends the stream, and so does the end of the
-/// node: a live leader would keep it open.
+/// Validates and decodes the requests of one append stream. The stream ends at an invalid request, and also when the
+/// node stops, because the leader would otherwise keep it open.
 struct AppendRequests {
     parties: Arc<Parties>,
     stopped: BoxFuture<'static, StopReason>,
@@ -296,7 +296,7 @@ impl AppendRequests {
             if std::mem::take(&mut self.first) {
                 self.parties.check_raft(message.caller.as_ref())?;
             }
-            // A test may have a request taken and never answered.
+            // This failpoint drops a request without responding to it.
             if !failpoint::fails("net.append.swallow") {
                 break message;
             }

@@ -1,19 +1,18 @@
-//! Sends and receives snapshots: the manifest, then each file in chunks, into a folder of its own.
+//! Sends and receives snapshots. The manifest is sent first, then each file in chunks, and the receiver stores them in
+//! a new directory.
 //!
 //! ```text
 //!   sender    head{vote, meta, manifest} · file · chunk … · file · chunk … · end ──> receiver
 //!   receiver  incoming-<n>/, files synced and verified ──> openraft ──> state::install
 //! ```
 //!
-//! openraft gets a snapshot only after its files were compared with the manifest: one that cannot be installed would
-//! stop the receiver. For a damaged one the receiver answers DATA_LOSS. The sender then verifies its own files, and if
-//! they are damaged it has another snapshot built and sends that. Each chunk has a time limit, the whole transfer has
-//! none.
+//! A snapshot is passed to openraft only after its files have been verified against the manifest, because a failed
+//! installation would stop the receiver. The receiver responds to a damaged snapshot with `DATA_LOSS`. The sender then
+//! verifies its own files, and builds and sends a new snapshot if they are damaged. Each chunk has a timeout, but the
+//! transfer as a whole does not.
 //!
-//! Invariants
-//! * A transfer that ends early leaves nothing: its folder goes with the handle.
-//!
-//! Never here: what the files mean.
+//! # Invariants
+//! * An interrupted transfer leaves nothing behind, because its directory is deleted when the handle is dropped.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -40,25 +39,26 @@ use crate::raft::state::{Shared, SnapshotDir};
 use crate::raft::types::{TypeConfig, Vote};
 use crate::steady::SteadyFile;
 
-/// Longest pause between two chunks, either way.
+/// The longest that either side waits for the next chunk to be sent or accepted.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time that installation may take after the last chunk.
+/// How long the sender waits for the installation to finish after the last chunk.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Chunks read ahead.
+/// The number of chunks that the sender reads ahead.
 const QUEUE_CHUNKS: usize = 4;
 
 /// Why a snapshot could not be sent.
 enum SendError {
-    /// The call failed.
+    /// The gRPC call failed.
     Call(Status),
-    /// The files of this replica cannot be read.
+    /// This replica's snapshot files cannot be read.
     Read(io::Error),
 }
 
-/// Sends a snapshot and waits until it is installed or refused. `rebuild` is notified where it is damaged.
+/// Sends a snapshot and waits until the follower has installed or rejected it. Notifies `rebuild` if the snapshot is
+/// damaged.
 ///
 /// # Errors
-/// Where it could not be sent, or was not answered in time.
+/// Fails if the snapshot cannot be sent or the follower does not respond in time.
 pub async fn send(
     client: PeerClient,
     caller: peer::Caller,
@@ -87,7 +87,7 @@ pub async fn send(
     })
 }
 
-/// Verifies the files of this replica after a receiver found damage.
+/// Verifies the local snapshot after a transfer suggested damage, and requests a rebuild if it is damaged.
 async fn verify_own(snapshot: SnapshotDir, rebuild: &Notify) {
     let files = snapshot.clone();
     let verified =
@@ -107,8 +107,8 @@ async fn transfer(
 ) -> Result<Bytes, SendError> {
     let (parts, queue) = mpsc::channel(QUEUE_CHUNKS);
     let feeder = tokio::spawn(feed(parts, caller, vote, snapshot));
-    // The answer comes after the last part is taken in, so the parts are fed while it is awaited; once all are out, it
-    // has a limit of its own.
+    // The response arrives only after the last part, so send the parts while waiting for it. Once they are all sent,
+    // the installation timeout applies.
     let call = client.install_snapshot(ReceiverStream::new(queue));
     tokio::pin!(call);
     let answer = tokio::select! {
@@ -117,7 +117,7 @@ async fn transfer(
             Ok(()) => tokio::time::timeout(INSTALL_TIMEOUT, call)
                 .await
                 .unwrap_or_else(|_| Err(Status::deadline_exceeded("the snapshot's installation is overdue"))),
-            // The receiver has ended the stream: its answer says why.
+            // The receiver has ended the stream, so wait for its response to learn why.
             Err(SendError::Call(ended)) => tokio::time::timeout(CHUNK_TIMEOUT, call).await.unwrap_or(Err(ended)),
             Err(failed) => return Err(failed),
         },
@@ -174,10 +174,10 @@ async fn put(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> 
     }
 }
 
-/// The first part of a snapshot's stream.
+/// Receives the header, which is the first part of a snapshot stream.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the stream ends, times out or does not begin with a header.
 pub async fn receive_head(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<peer::SnapshotHead, Status> {
     match next(parts).await? {
         Part::Head(head) => Ok(head),
@@ -187,10 +187,12 @@ pub async fn receive_head(parts: &mut Streaming<peer::InstallSnapshotRequest>) -
     }
 }
 
-/// Receives the files of a snapshot and examines them. The folder is removed when the handle is dropped before it was installed.
+/// Receives and verifies the files of a snapshot. Their directory is deleted if the returned handle is dropped before
+/// the snapshot is installed.
 ///
 /// # Errors
-/// What is wrong with the stream or the disk; DATA_LOSS where what came is not what was announced.
+/// Fails if the stream is invalid or the files cannot be stored. Returns `DATA_LOSS` if the files do not match the
+/// manifest.
 pub async fn receive(
     shared: &Arc<Shared>,
     head: &peer::SnapshotHead,

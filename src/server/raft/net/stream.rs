@@ -1,16 +1,15 @@
-//! The append stream: requests out, acknowledgements in, in the same order, with a stall timeout of our own.
+//! The leader's end of an append stream, which sends requests and receives their acknowledgements in order.
 //!
-//! A stream lives as long as the leader does. HTTP/2 detects a dead connection, but not a follower that never answers a
-//! request. So the oldest unanswered request has a timeout here, which ends the stream, and openraft opens another.
-//! openraft pauses after an error before it sends the first request; the connection is opened only after that, else a
-//! dead follower would be called again without any pause.
+//! A stream lasts as long as the leader's term. HTTP/2 detects a dead connection, but not a follower that never
+//! responds. The oldest unacknowledged request therefore has a timeout, which ends the stream so that openraft opens a
+//! new one. After an error, openraft backs off before it produces the first request. The connection is opened only
+//! then, because a dead follower would otherwise be redialed in a tight loop.
 //!
-//! openraft sends each new commit index to every follower at once, in a request without entries. Under load the next entries follow
-//! soon and have the index too, so such a request waits a moment for them. Where no other command is under way it is sent as soon as
-//! the leader has applied the command itself and answered who waits for it: a follower may have an agent that waits, too. openraft
-//! does not count answers: an acknowledgement covers all requests before it.
-//!
-//! Never here: the follower's side (`service`).
+//! openraft sends each new commit index to every follower immediately, in a request without entries. Under load, the
+//! next entries follow soon and carry the index too, so such a request is briefly held back. If no other command is in
+//! flight, it is sent as soon as the leader has applied the command and responded to its caller, because an agent may
+//! be waiting at the follower too. Skipping requests is safe because openraft does not count responses: an
+//! acknowledgement covers all earlier requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,16 +34,16 @@ use crate::raft::types::{ReplicaId, TypeConfig};
 
 type Error = RPCError<TypeConfig>;
 
-/// Longest wait of a commit index for the next entries: little beside the time of a commit. It delays reads and watchers at
-/// followers.
+/// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
+/// followers, but is short compared with a commit.
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
 
-/// The timeout that ends a stream.
+/// The timeout that closes an append stream when the follower stops acknowledging.
 #[derive(Debug, Clone)]
 pub struct StallTimeout {
-    /// Longest wait for an acknowledgement.
+    /// How long to wait for an acknowledgement.
     pub after: Duration,
-    /// Counts the streams that were ended.
+    /// Counts the streams that this timeout has closed.
     pub count: Counter,
 }
 
@@ -56,8 +55,8 @@ impl StallTimeout {
     }
 }
 
-/// The message of a request, with the age of the leader's quorum and its log time. The first of a stream names the
-/// caller.
+/// Builds the wire message for `request`, adding the leader's quorum age and log time. Only the first message of a
+/// stream needs a `caller`.
 pub fn append_message(
     clock: &Clock,
     request: &AppendEntriesRequest<TypeConfig>,
@@ -73,23 +72,23 @@ pub fn append_message(
     }
 }
 
-/// A follower, and where its answers are recorded.
+/// A follower's id, together with the tracker that records its acknowledgements.
 #[derive(Debug, Clone)]
 pub struct Follower {
-    /// Its number.
+    /// The follower's replica id.
     pub id: ReplicaId,
-    /// The record.
+    /// The tracker that records acknowledgements from all followers.
     pub answers: Arc<Answers>,
 }
 
 impl Follower {
-    /// Records that it has answered a request.
+    /// Records the follower's response to the request `sent`.
     pub fn answered(&self, sent: Sent, result: &StreamAppendResult<TypeConfig>) {
         self.answers.record(self.id, sent, result);
     }
 }
 
-/// The requests that are on their way. They are answered in their order.
+/// The requests that have been sent to a follower but not yet acknowledged. Responses arrive in the same order.
 struct Outstanding {
     follower: Follower,
     sent: Mutex<VecDeque<Sent>>,
@@ -100,17 +99,17 @@ impl Outstanding {
         Arc::new(Self { follower, sent: Mutex::default() })
     }
 
-    /// A request of this term is about to be sent.
+    /// Records that a request of `term` is about to be sent.
     fn send(&self, term: u64) {
         self.sent.lock().push_back(Sent { term, at: Instant::now() });
     }
 
-    /// When the oldest was sent.
+    /// Returns the send time of the oldest unacknowledged request.
     fn oldest(&self) -> Option<Instant> {
         self.sent.lock().front().map(|sent| sent.at)
     }
 
-    /// The oldest was answered.
+    /// Records the response to the oldest unacknowledged request.
     fn answered(&self, result: &StreamAppendResult<TypeConfig>) {
         let sent = self.sent.lock().pop_front();
         if let Some(sent) = sent {
@@ -119,10 +118,10 @@ impl Outstanding {
     }
 }
 
-/// Sends `input` over one stream and returns the acknowledgements.
+/// Sends the requests from `input` over one stream and returns the stream of acknowledgements.
 ///
 /// # Errors
-/// Where no stream can be opened in time.
+/// Fails if the stream cannot be opened in time.
 pub async fn append<S>(
     mut client: PeerClient,
     caller: peer::Caller,
@@ -154,16 +153,18 @@ where
     }))
 }
 
-/// The same stream, once its first item is there. openraft's stream panics when it is polled after its end, which may
-/// come before its first request.
+/// Waits for the first item of `input`, then returns an equivalent stream. The input is fused, because openraft's
+/// stream may end before its first request and panics if it is polled after its end.
 async fn after_first<S: Stream + Unpin>(input: S) -> impl Stream<Item = S::Item> {
     let mut input = input.fuse();
     let first = input.next().await;
     stream::iter(first).chain(input)
 }
 
-/// The requests without those that have only a commit index which the next one has too. The first is sent at once, and so are all
-/// while the leader is not busy, but after all tasks that can run: one of them answers the caller.
+/// Drops requests that carry only a commit index if the next request follows quickly and carries it too.
+///
+/// The first request is always sent immediately. While the leader is not busy, a commit-only request merely yields to
+/// other tasks, so that the caller gets its response first.
 fn merge_commits<S>(input: S, is_busy: impl Fn() -> bool) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
@@ -198,7 +199,7 @@ impl Acknowledgements {
                 Ok(Ok(Some(response))) => return self.take(response.body).map(Some),
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(refused(&status)),
-                // There was no request when the wait began, or it was answered meanwhile.
+                // Keep waiting if no request is overdue. There may have been none when the wait began.
                 Err(_) if self.outstanding.oldest().is_none_or(|at| at.elapsed() < self.stall.after) => {}
                 Err(_) => return Err(self.stall.overdue()),
             }
@@ -212,7 +213,8 @@ impl Acknowledgements {
     }
 }
 
-/// What a failed call means to openraft: one that cannot succeed soon asks for a pause before the next.
+/// Converts a failed call to an openraft error. Failures that will not clear up soon become `Unreachable`, which makes
+/// openraft back off.
 pub fn refused(status: &Status) -> Error {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::Unimplemented | Code::DataLoss => {
@@ -239,13 +241,13 @@ mod tests {
         let members = StoredMembership::new(None, Membership::new(vec![[1, 2, 3].into()], nodes).unwrap());
         let answers = Arc::new(Answers::default());
         let outstanding = Outstanding::new(Follower { id: 2, answers: Arc::clone(&answers) });
-        // One with entries, and one that brings the commit index of the same entry.
+        // Simulate one request with entries, and a second that carries only their commit index.
         outstanding.send(1);
         let between = Instant::now();
         outstanding.send(1);
         let both_end_at = Ok(Some(log_id(1, 10)));
         outstanding.answered(&both_end_at);
-        // As where this leader was stopped in between, and found the first answer when it went on.
+        // The first response must not count for the second request, even if the leader was paused and read it late.
         assert!(answers.followed_at(1, 1, &members).is_some_and(|at| at <= between), "a read would be stale");
         outstanding.answered(&both_end_at);
         assert!(answers.followed_at(1, 1, &members).is_some_and(|at| at >= between));
@@ -287,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_that_ends_before_its_first_request_is_not_asked_again() {
-        // Like openraft's, this one panics when it is polled after its end.
+        // Like openraft's stream, this one panics if it is polled after its end.
         let ended = Box::pin(stream::unfold((), |()| async { None::<((), ())> }));
         assert!(after_first(ended).await.next().await.is_none());
     }

@@ -1,6 +1,7 @@
-//! Looks whether a replica of the cluster before still runs.
+//! Checks that no replica of the previous cluster is still running.
 //!
-//! Never here: whether it has a majority. One that has can be used as it is, and one that has none must be stopped first.
+//! Whether such a replica has a majority is irrelevant. A cluster with a majority can be used as it is, and a replica
+//! without one must be stopped first.
 
 use std::time::Duration;
 
@@ -12,10 +13,11 @@ use tonic::Response;
 use super::{FirstReplica, NewClusterError};
 use crate::raft::net::channel::{Channels, Purpose};
 
-/// A replica that takes longer counts as stopped.
+/// The timeout for probing a replica. One that takes longer is considered stopped.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// Fails where a replica with data answers at one of these peer endpoints, or may do so.
+/// Fails if a replica with data responds at any of these peer endpoints, or if a TLS problem makes it impossible to
+/// tell.
 pub(super) async fn check_none(
     replica: &FirstReplica,
     endpoints: impl IntoIterator<Item = &String>,

@@ -1,21 +1,20 @@
-//! A new cluster goes on from the state of one that is gone: from a backup, or from a replica that has survived.
+//! Creates a new cluster from the state of a lost one, using either a backup or a surviving replica.
 //!
 //! ```text
 //!   backup ──unpack──────────> replica.restoring/  ─┐
 //!                                                   ├─renew, write rows and a vote──> replica/
-//!   replica/ ──copy, replay──> replica.recovering/ ─┘      (a survivor's old folder: replica.before-recover/)
+//!   replica/ ──copy, replay──> replica.recovering/ ─┘      (the survivor's old data: replica.before-recover/)
 //! ```
 //!
-//! The cluster has one replica, and operators add others. Its log holds nothing but a vote: Raft begins after the entry that the
-//! state stands at.
+//! The new cluster has one replica, and operators add the others. Its log holds only a vote, and Raft continues after
+//! the state's last applied entry. `remuda_registry::renew` decides which parts of the state are kept.
 //!
-//! Invariants
-//! * While a replica with data answers at an address that the cluster before had, no other cluster is made: clients and agents
-//!   would find both.
-//! * Killed at any moment, either command can be repeated or is done. What a start makes of the folders that are left stands in
-//!   `unfinished`: it never takes a half for a whole, nor a replica that was to be restored for an empty one.
-//!
-//! Never here: what the new cluster keeps of the state (`remuda_registry::renew`).
+//! # Invariants
+//! * No new cluster is created while a replica with data responds at an address of the previous cluster, because
+//!   clients and agents would find both.
+//! * If either command is killed, it has either completed or can be repeated. `unfinished` describes how a later start
+//!   treats the leftover directories: it never mistakes a partial directory for a complete one, or an interrupted
+//!   restore for an empty replica.
 
 mod alive;
 mod recover;
@@ -42,106 +41,107 @@ use super::unfinished::{Origin, REPLICA_DIR, UnfinishedFolder};
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
 
-/// The only replica that a new cluster has at first.
+/// The settings of the single replica with which a new cluster starts.
 #[derive(Debug, Clone)]
 pub struct FirstReplica {
-    /// Where everything is kept.
+    /// The replica's data directory.
     pub data_dir: PathBuf,
-    /// Its number.
+    /// The replica's id.
     pub id: ReplicaId,
-    /// Where other replicas reach it, `host:port`.
+    /// The `host:port` at which other replicas reach this replica.
     pub peer: String,
-    /// Where clients reach it, `host:port`.
+    /// The `host:port` at which clients reach this replica.
     pub client: String,
     /// The peer endpoints of all replicas in the settings.
     pub listed: BTreeSet<String>,
-    /// Free bytes that must be left.
+    /// The number of bytes that must remain free on the disk.
     pub disk_reserve_bytes: u64,
-    /// How long ago the last change was at most, where a person says it. Otherwise this machine's clock does, compared with what the
-    /// cluster's showed: neither may have been right.
+    /// The operator's upper bound on the time since the state's last change. If `None`, it is derived from this
+    /// machine's clock and the cluster's last timestamp, either of which may be wrong.
     pub lost: Option<Duration>,
-    /// Calls other replicas; without it they are called in plain text.
+    /// The dialer for calls to other replicas. If `None`, the calls do not use TLS.
     pub dialer: Option<Dialer>,
 }
 
-/// A cluster that was made.
+/// Information about a cluster that has just been restored or recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
-    /// Its id.
+    /// The id of the new cluster.
     pub cluster: String,
-    /// When the newest entry of its state was written, in milliseconds since 1970. What came later is gone.
+    /// The time of the newest entry in the state, in milliseconds since the Unix epoch. Any later changes are lost.
     pub newest_ms: u64,
-    /// When it was made.
+    /// The time at which the new cluster was created, in milliseconds since the Unix epoch.
     pub made_ms: u64,
 }
 
-/// Why no new cluster was made.
+/// An error from restoring or recovering a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum NewClusterError {
-    /// The cluster before still has a replica that runs.
+    /// A replica of the previous cluster is still running.
     #[error("a replica of cluster {cluster} runs at {endpoint}")]
     Alive {
-        /// Where it answers.
+        /// The endpoint at which the replica responded.
         endpoint: String,
-        /// The cluster that it belongs to.
+        /// The id of the cluster that the replica belongs to.
         cluster: String,
     },
-    /// Something runs at the address of a replica, and cannot be asked what it is.
+    /// A server is running at a replica's address, but it cannot be identified.
     #[error("what answers at {endpoint} may be a replica of the cluster before. It cannot be asked: {why}")]
     Unknown {
-        /// Where it answers.
+        /// The endpoint at which the server responded.
         endpoint: String,
-        /// What stands between: TLS, or a certificate.
+        /// The TLS or certificate problem that prevents the call.
         why: String,
     },
-    /// The time since the state is unknown.
+    /// This machine's clock is behind the state's last timestamp, so the elapsed time is unknown.
     #[error(transparent)]
     ClockBehind(#[from] ClockBehind),
-    /// There is too little room.
+    /// There is not enough free disk space.
     #[error("{} has {free} bytes left, and this needs {needed}, storage.disk_reserve_bytes included", .path.display())]
     DiskLow {
-        /// The data folder.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Free bytes.
+        /// The free space in bytes.
         free: u64,
-        /// What is needed.
+        /// The required space in bytes, including the reserve.
         needed: u64,
     },
-    /// A restore replaces no data.
+    /// The directory already holds a replica's data, which a restore never overwrites.
     #[error("{0} holds a replica's data. If it is not needed any more, move it away: mv {0} {0}.old")]
     Occupied(String),
-    /// There is nothing to recover from.
+    /// The directory holds no cluster data to recover from.
     #[error("{} holds no data of a cluster", .0.display())]
     Empty(PathBuf),
-    /// A second recovery would lose what the first has kept.
+    /// The replica has already been recovered, and a second recovery would overwrite the data that the first one moved
+    /// aside.
     #[error("this replica was recovered already: start it. To recover once more, first move {} away", .0.display())]
     Recovered(PathBuf),
-    /// The backup is no backup, or damaged.
+    /// The file is not a backup, or is damaged.
     #[error("{0}")]
     Backup(io::Error),
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The log of the survivor, or the new one, does not open.
+    /// The survivor's log or the new log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// The file system or RocksDB.
+    /// A file system or RocksDB operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
 impl FirstReplica {
-    /// Takes the data folder.
+    /// Locks the data directory.
     fn lock(&self) -> Result<LockedFile, NewClusterError> {
         Ok(take_lock(&self.data_dir).map_err(|error| error.at(&self.data_dir))?)
     }
 
-    /// Where its folder belongs.
+    /// Returns the final path of the replica's directory.
     fn place(&self) -> PathBuf {
         self.data_dir.join(REPLICA_DIR)
     }
 
-    /// Fails where less than the reserve would be left.
+    /// Fails if writing `bytes` would leave less free space than the reserve.
     fn check_room(&self, bytes: u64) -> Result<(), NewClusterError> {
         let figures = rustix::fs::statvfs(&self.data_dir).map_err(io::Error::from)?;
         let free = figures.f_bavail.saturating_mul(figures.f_frsize);
@@ -152,29 +152,29 @@ impl FirstReplica {
         Err(NewClusterError::DiskLow { path: self.data_dir.clone(), free, needed })
     }
 
-    /// Begins its folder, with a store of its own.
+    /// Starts building the replica's directory, with a new store id.
     fn begin_folder(&self, origin: Origin) -> Result<UnfinishedFolder, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
         UnfinishedFolder::begin(&self.data_dir, origin, identity)
     }
 }
 
-/// What is left of the cluster before, in a folder that is not in its place yet.
+/// The state of the previous cluster, loaded into a directory that has not been moved into place yet.
 struct Predecessor {
-    // Closed before its folder is removed.
+    // Declared first, so that the database is closed before its directory is deleted.
     database: Database,
     folder: UnfinishedFolder,
     state: State,
     record: AppliedRecord,
-    /// The last entry that it is known to have had, and the newest term.
+    /// The last entry that the previous cluster is known to have had. `term` is its highest known term.
     last: Option<LogId>,
     term: u64,
-    /// Of the data folder.
+    /// The lock on the data directory.
     lock: LockedFile,
 }
 
 impl Predecessor {
-    /// Makes it a cluster of one replica, whose folder is complete then.
+    /// Turns the state into a new cluster with one replica, and completes that replica's directory.
     async fn renew(
         mut self,
         replica: &FirstReplica,
@@ -200,7 +200,7 @@ impl Predecessor {
         self.record.membership = StoredMembership::new(Some(last), membership);
         write_rows(&self.database, &mut self.state, &mut self.record)?;
         let mut log = LogStore::open(&self.folder.log(), &LogOptions::default())?;
-        // It says that the replica is not empty. The replica elects itself in the term after.
+        // The vote marks the replica as non-empty. The replica elects itself in the following term.
         log.save_vote(&Vote::new(self.state.group().term, replica.id)).await?;
         drop(log);
         self.folder.complete(self.database)?;
@@ -208,7 +208,7 @@ impl Predecessor {
     }
 }
 
-/// Writes what changed in the state to its database.
+/// Writes the state's pending changes to its database.
 fn write_rows(database: &Database, state: &mut State, record: &mut AppliedRecord) -> io::Result<()> {
     let changes = state.take_changes();
     record.digest = state.digest();

@@ -1,6 +1,7 @@
-//! A new cluster from a replica that has survived the majority of the others.
+//! Creates a new cluster from a replica that survived the loss of the majority.
 //!
-//! The whole log is applied, also what is not known to be committed: an entry that was acknowledged may be among it.
+//! The whole log is applied, including entries that are not known to be committed, because some of them may have been
+//! acknowledged.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,35 +21,35 @@ use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
 use crate::raft::unfinished::{BEFORE_RECOVER, Origin};
 
-/// What a survivor has.
+/// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorSummary {
-    /// The cluster's id.
+    /// The id of the cluster that the replica belonged to.
     pub cluster: String,
-    /// The survivor's number in it.
+    /// The replica's id in that cluster.
     pub replica: u64,
-    /// Term of its last entry.
+    /// The term of the replica's last entry.
     pub term: u64,
-    /// Index of its last entry. Of several survivors, the one with the highest term has most, and among those the one with the
-    /// highest index.
+    /// The index of the replica's last entry. Among several survivors, the most complete one has the highest term, and
+    /// then the highest index.
     pub index: u64,
-    /// When its newest entry was written, in milliseconds since 1970.
+    /// The time of the replica's newest entry, in milliseconds since the Unix epoch.
     pub newest_ms: u64,
-    /// Number and peer endpoint of each replica that votes.
+    /// The id and peer endpoint of each voter.
     pub voters: Vec<(u64, String)>,
 }
 
-/// A stopped replica, whose data was read. Its folder stays as it is until [`Survivor::recover`].
+/// A stopped replica whose data has been loaded. Its data is not replaced until [`Survivor::recover`] is called.
 pub struct Survivor {
     before: Predecessor,
     summary: SurvivorSummary,
 }
 
 impl Survivor {
-    /// Reads the replica's data folder.
+    /// Loads the data of the stopped replica.
     ///
     /// # Errors
-    /// [`NewClusterError`].
+    /// See [`NewClusterError`].
     pub async fn open(replica: &FirstReplica) -> Result<Survivor, NewClusterError> {
         let (lock, place) = (replica.lock()?, replica.place());
         if !place.exists() {
@@ -61,7 +62,7 @@ impl Survivor {
         let mut log = LogStore::open(&place.join("log"), &LogOptions::default())?;
         replica.check_room(0)?;
         let folder = replica.begin_folder(Origin::Survivor)?;
-        // A copy: the old folder is kept.
+        // Work on a copy, so that the old directory is preserved.
         install::link(&newest_state(&Folder::new(place.join("state")))?, &folder.database())?;
         sync_files(&folder.database())?;
         let database = Database::open(&folder.database(), false)?;
@@ -84,15 +85,15 @@ impl Survivor {
         Ok(Survivor { before: Predecessor { folder, database, state, record, last, term, lock }, summary })
     }
 
-    /// What it has.
+    /// Returns a summary of the replica's data.
     pub fn summary(&self) -> &SurvivorSummary {
         &self.summary
     }
 
-    /// Makes it a cluster of its own. The old folder is kept beside the new one.
+    /// Turns the replica into a new single-replica cluster. The old directory is kept next to the new one.
     ///
     /// # Errors
-    /// [`NewClusterError`]. Nothing was changed then, unless the file system fails at the last step.
+    /// See [`NewClusterError`]. Nothing is changed on failure, unless the file system fails in the last step.
     pub async fn recover(self, replica: &FirstReplica) -> Result<Successor, NewClusterError> {
         alive::check_none(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
             .await?;
@@ -107,7 +108,8 @@ fn voters(record: &AppliedRecord) -> Vec<(u64, String)> {
     record.membership.voter_ids().map(|id| (id, peer(id))).collect()
 }
 
-/// The folder of the database that counts, or of a snapshot that was being installed in its place.
+/// Returns the directory with the newest state: the current database, or a snapshot that was being installed to replace
+/// it.
 fn newest_state(folder: &Folder) -> io::Result<PathBuf> {
     let current = folder.current()?.ok_or_else(|| invalid("the state folder names no database"))?;
     let mut found = folder.snapshots()?;
@@ -117,7 +119,7 @@ fn newest_state(folder: &Folder) -> io::Result<PathBuf> {
     newest.map(|(_, path)| path).ok_or_else(|| invalid("neither the state database nor a snapshot can be read"))
 }
 
-/// Applies everything that the log has beyond the state.
+/// Applies all log entries that the state does not include yet.
 async fn apply_log(
     log: &mut LogStore,
     database: &Database,

@@ -1,4 +1,4 @@
-//! A new cluster from a backup.
+//! Creates a new cluster from a backup.
 
 use std::fs;
 use std::io::{self, Read};
@@ -18,27 +18,27 @@ use crate::raft::state::shared::cluster_of;
 use crate::raft::types::term_of;
 use crate::raft::unfinished::Origin;
 
-/// What a backup holds.
+/// A summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// The cluster's id.
+    /// The id of the cluster that was backed up.
     pub cluster: String,
-    /// The last revision.
+    /// The last revision that the backup includes.
     pub revision: u64,
-    /// When it was written, in milliseconds since 1970.
+    /// The time of the backup's last revision, in milliseconds since the Unix epoch.
     pub newest_ms: u64,
-    /// How many pools there are.
+    /// The number of pools.
     pub pools: usize,
-    /// How many workers.
+    /// The number of workers.
     pub workers: usize,
-    /// And how many of them are leased.
+    /// The number of workers that are leased.
     pub leased: usize,
 }
 
-/// Unpacks a backup into `folder`, which is empty, and loads its state, as a restore does.
+/// Verifies a backup by unpacking it into the empty `directory` and loading its state, as a restore would.
 ///
 /// # Errors
-/// `InvalidData` where the backup could not be restored; else any of the file system.
+/// Returns `InvalidData` if the backup could not be restored, or any file system error.
 pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSummary> {
     let (_, state, record) = unpack(backup, folder)?;
     Ok(BackupSummary {
@@ -51,17 +51,18 @@ pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSu
     })
 }
 
-/// Makes the data folder of a replica that is its own cluster, with the state of a backup.
+/// Creates the data directory of a new single-replica cluster from a backup.
 ///
 /// # Errors
-/// [`NewClusterError`]. Nothing was changed then.
+/// See [`NewClusterError`]. Nothing is changed on failure.
 pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Result<Successor, NewClusterError> {
     let lock = replica.lock()?;
     if replica.place().exists() {
         return Err(NewClusterError::Occupied(replica.place().display().to_string()));
     }
     replica.check_room(backup.length())?;
-    // From here on a replica that is started before this has ended says so, and is not taken for an empty one.
+    // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
+    // empty.
     let folder = replica.begin_folder(Origin::Backup)?;
     alive::check_none(replica, &replica.listed).await?;
     let path = folder.database();
@@ -70,7 +71,8 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         io::ErrorKind::InvalidData => NewClusterError::Backup(error),
         _ => NewClusterError::Io(error),
     })?;
-    // Settings that name only this replica are for practice, beside the cluster that the backup is of.
+    // Skip this check if the settings list only this replica. That is a practice restore, which may run alongside the
+    // original cluster.
     if replica.listed.len() > 1 {
         alive::check_none(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
@@ -81,13 +83,13 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     Ok(successor)
 }
 
-/// Unpacks a backup, and loads what it holds.
+/// Unpacks a backup into `directory` and loads its state.
 fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, State, AppliedRecord)> {
     let manifest = backup.unpack(Some(folder))?;
-    // Before it is opened: an open database drops files of its own accord.
+    // Sync before opening the database, because an open database may delete files at any time.
     sync_files(folder)?;
     let database = Database::open(folder, false).map_err(|error| {
-        // RocksDB says it only in words. The backup may be good.
+        // RocksDB reports a full disk only in the message text. The backup itself may be fine.
         if error.to_string().contains("No space left on device") {
             let text = format!("{} has no room for the state of the backup", folder.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
