@@ -256,7 +256,7 @@ impl Node {
         let frame = Frame { term: 0, stamp: LogTime::default(), wall_ms: 0, gap: false, requests };
         let frame = frame.encode();
         if frame.len() > FORWARDED_BYTES_MAX {
-            let reason = format!("commands of {} bytes in one call are too many", frame.len());
+            let reason = format!("the commands of this call are too large to forward ({} bytes)", frame.len());
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
         let left = deadline.saturating_duration_since(Instant::now());
@@ -268,7 +268,7 @@ impl Node {
         match handed.unwrap_or_else(|_| Err(unknown("the deadline passed before the leader answered"))) {
             Ok(answers) => {
                 let mut answers: Vec<_> = answers.iter().map(|bytes| answer::decode(bytes)).collect();
-                answers.resize(count, Err(unknown("the leader did not answer each command")));
+                answers.resize(count, Err(unknown("the leader did not return a result for every command")));
                 answers
             }
             Err(error) => vec![Err(error); count],
@@ -283,7 +283,7 @@ impl Node {
         let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
         let answered = match answer {
             Some(answer) => {
-                answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("it is gone"))))
+                answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("the stream was dropped"))))
             }
             None => Err(Unanswered::Unserved),
         };

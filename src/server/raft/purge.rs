@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(given_up(1_500, 1_510, 0), 700, "it is on its way");
         transfer.installed();
         assert_eq!(given_up(1_600, 1_650, 700), 700);
-        assert_eq!(given_up(1_700, 1_710, 1_509), 700, "it lacks an entry of when it had installed it");
+        assert_eq!(given_up(1_700, 1_710, 1_509), 700, "the follower still lacks an entry from before the installation");
         assert_eq!(given_up(1_700, 1_710, 1_510), 1_690);
         assert_eq!(given_up(1_800, 1_810, 0), 1_790, "it is a follower like any other");
     }

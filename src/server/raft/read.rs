@@ -136,7 +136,7 @@ mod tests {
         let late: Vec<_> = (0..50).map(|_| reader()).collect();
         assert_eq!(first.await.unwrap(), Ok((Revision(1), 1)));
         for reader in late {
-            assert_eq!(reader.await.unwrap(), Ok((Revision(2), 1)), "the first question was out already");
+            assert_eq!(reader.await.unwrap(), Ok((Revision(2), 1)), "the first confirmation had already begun");
         }
         assert_eq!(asked.load(Ordering::SeqCst), 2);
     }

@@ -153,7 +153,7 @@ impl Search<'_> {
                         break remake(opened, move |folder| folder.renumber(id)).await?;
                     }
                     Decision::StartAnew(reason) => {
-                        tracing::warn!(reason, "REPLICA_REMOVED: this replica starts anew, as an empty one");
+                        tracing::warn!(reason, "REPLICA_REMOVED: this replica moves its data aside and starts empty");
                         let configured = self.settings.replica_id.map(|id| id.0);
                         break remake(opened, move |folder| folder.start_anew(configured)).await?;
                     }

@@ -126,7 +126,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("entries travel by stream only"))))
+        Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("entries can only be sent over an append stream"))))
     }
 
     fn stream_append<'s, S>(

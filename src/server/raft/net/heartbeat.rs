@@ -62,7 +62,7 @@ impl HeartbeatStream {
             let (mut client, caller) = client()?;
             let (requests, sent) = mpsc::channel(1);
             let first = append_message(clock, &request, Some(caller));
-            requests.try_send(first).expect("it has room for one");
+            requests.try_send(first).expect("a new channel has room for one message");
             let answers = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
             open = Some(Open { requests, answers: answers.into_inner() });
         }

@@ -68,7 +68,7 @@ pub async fn send(
 ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
     if snapshot.is_damaged() {
         rebuild.notify_one();
-        return Err(stream::refused(&Status::unavailable("the snapshot is damaged; another is to be built")));
+        return Err(stream::refused(&Status::unavailable("the snapshot is damaged; a new one will be built")));
     }
     let failed = match transfer(client, caller, vote, snapshot.clone()).await {
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
@@ -116,7 +116,7 @@ async fn transfer(
         fed = feeder => match fed.unwrap_or_else(|error| Err(SendError::Read(io::Error::other(error)))) {
             Ok(()) => tokio::time::timeout(INSTALL_TIMEOUT, call)
                 .await
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded("the snapshot's installation is overdue"))),
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for the snapshot to be installed"))),
             // The receiver has ended the stream, so wait for its response to learn why.
             Err(SendError::Call(ended)) => tokio::time::timeout(CHUNK_TIMEOUT, call).await.unwrap_or(Err(ended)),
             Err(failed) => return Err(failed),
@@ -170,7 +170,7 @@ async fn put(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> 
     match tokio::time::timeout(CHUNK_TIMEOUT, parts.send(request)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(SendError::Call(Status::aborted("the receiver ended the snapshot's stream"))),
-        Err(_) => Err(SendError::Call(Status::deadline_exceeded("the receiver does not take the snapshot's chunks"))),
+        Err(_) => Err(SendError::Call(Status::deadline_exceeded("timed out waiting for the receiver to accept a snapshot chunk"))),
     }
 }
 
@@ -182,7 +182,7 @@ pub async fn receive_head(parts: &mut Streaming<peer::InstallSnapshotRequest>) -
     match next(parts).await? {
         Part::Head(head) => Ok(head),
         Part::File(_) | Part::Chunk(_) | Part::End(_) => {
-            Err(Status::invalid_argument("a snapshot begins with its head"))
+            Err(Status::invalid_argument("the snapshot stream does not begin with a header"))
         }
     }
 }
@@ -206,7 +206,7 @@ pub async fn receive(
     let mut file: Option<SteadyFile> = None;
     loop {
         match next(parts).await? {
-            Part::Head(_) => return Err(Status::invalid_argument("a second head")),
+            Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
             Part::File(begun) => {
                 close(file.take()).await?;
                 if !manifest.files.iter().any(|entry| entry.name == begun.name && entry.length == begun.length) {
@@ -215,7 +215,7 @@ pub async fn receive(
                 file = Some(create(path.join(&begun.name)).await?);
             }
             Part::Chunk(chunk) => {
-                let open = file.take().ok_or_else(|| Status::invalid_argument("bytes of no file"))?;
+                let open = file.take().ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
                 file = Some(append(open, chunk).await?);
                 failpoint::hit("net.snapshot.mid_receive");
             }
@@ -233,7 +233,7 @@ async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<S
     match examined.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(()) => Ok(snapshot),
         Err(error) => {
-            tracing::error!(%error, "refusing the leader's snapshot: it is damaged or of another cluster");
+            tracing::error!(%error, "refusing the leader's snapshot: it is damaged or belongs to another cluster");
             Err(Status::data_loss(error.to_string()))
         }
     }
@@ -241,7 +241,7 @@ async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<S
 
 async fn next(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<Part, Status> {
     let message = tokio::time::timeout(CHUNK_TIMEOUT, parts.message()).await;
-    let message = message.map_err(|_| Status::deadline_exceeded("the sender's next chunk is overdue"))??;
+    let message = message.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))??;
     message.and_then(|request| request.part).ok_or_else(|| Status::aborted("the snapshot's stream ended early"))
 }
 

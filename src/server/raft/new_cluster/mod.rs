@@ -86,7 +86,7 @@ pub enum NewClusterError {
         cluster: String,
     },
     /// A server is running at a replica's address, but it cannot be identified.
-    #[error("what answers at {endpoint} may be a replica of the cluster before. It cannot be asked: {why}")]
+    #[error("the server at {endpoint} may be a replica of the previous cluster, but it cannot be identified: {why}")]
     Unknown {
         /// The endpoint at which the server responded.
         endpoint: String,

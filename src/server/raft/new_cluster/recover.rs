@@ -111,7 +111,7 @@ fn voters(record: &AppliedRecord) -> Vec<(u64, String)> {
 /// Returns the directory with the newest state: the current database, or a snapshot that was being installed to replace
 /// it.
 fn newest_state(folder: &Folder) -> io::Result<PathBuf> {
-    let current = folder.current()?.ok_or_else(|| invalid("the state folder names no database"))?;
+    let current = folder.current()?.ok_or_else(|| invalid("the state directory has no current database"))?;
     let mut found = folder.snapshots()?;
     found.push(folder.database(current));
     let stands_at = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));

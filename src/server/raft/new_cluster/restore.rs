@@ -94,7 +94,7 @@ fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, St
             let text = format!("{} has no room for the state of the backup", folder.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
         }
-        invalid(format!("the backup does not open: {error}"))
+        invalid(format!("the backup cannot be opened: {error}"))
     })?;
     let (state, record) = database.load()?;
     check_content(&manifest, &state, &record)?;
@@ -104,14 +104,14 @@ fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, St
 fn check_content(manifest: &Manifest, state: &State, record: &AppliedRecord) -> io::Result<()> {
     let (term, cluster) = (record.last_applied.as_ref().map_or(0, term_of), cluster_of(state));
     if cluster.is_empty() {
-        return Err(invalid("the backup is of a replica that was in no cluster yet"));
+        return Err(invalid("the backup was taken from a replica that had not joined a cluster yet"));
     }
     if state.feature_level() > FEATURE_LEVEL {
         let level = state.feature_level();
         return Err(invalid(format!("the backup has feature level {level}, which needs a later release of remuda")));
     }
     if (manifest.revision, manifest.term, &manifest.cluster) != (record.revision(), term, &cluster) {
-        return Err(invalid("the backup is damaged: it holds another state than its manifest says"));
+        return Err(invalid("the backup is damaged: its state does not match its manifest"));
     }
     Ok(())
 }
