@@ -224,7 +224,7 @@ pub fn refused(status: &Status) -> Error {
     }
 }
 
-fn text(status: &Status) -> String {
+fn describe_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 

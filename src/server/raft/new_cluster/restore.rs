@@ -77,7 +77,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         alive::check_none(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
-    let before = Predecessor { folder, database, state, record, last, term, lock };
+    let before = Predecessor { directory: folder, database, state, record, last, term, lock };
     let (folder, _lock, successor) = before.renew(replica).await?;
     folder.move_into_place()?;
     Ok(successor)
