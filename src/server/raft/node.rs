@@ -93,7 +93,7 @@ pub(super) struct Inner {
     pub(super) reconciler: Reconciler,
     pub(super) batcher: Batcher,
     /// Batches read confirmations with the quorum. Used only on the leader.
-    pub(super) confirms: ReadIndex,
+    pub(super) quorum_confirmations: ReadIndex,
     /// Batches requests to the leader for a read index. Used on every replica.
     pub(super) reads: std::sync::OnceLock<ReadIndex>,
     /// The cluster's id, once the state has one.
@@ -271,7 +271,7 @@ impl Node {
     /// No peer is contacted, because an unreachable one would delay the result.
     pub fn lags(&self) -> Vec<(ReplicaId, u64)> {
         let (log, acknowledged) = self.acknowledged();
-        acknowledged.into_iter().map(|(id, has)| (id, log.last.saturating_sub(has))).collect()
+        acknowledged.into_iter().map(|(id, matched)| (id, log.last.saturating_sub(matched))).collect()
     }
 
     /// Returns the index range of this replica's log, and the last index that each peer has acknowledged.
@@ -279,7 +279,7 @@ impl Node {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let log = LogEnds::new(&metrics);
         let peers = metrics.replication.into_iter().flatten().filter(|(id, _)| *id != self.replica_id().0);
-        (log, peers.map(|(id, has)| (ReplicaId(id), has.map_or(0, |id| id.index))).collect())
+        (log, peers.map(|(id, matched)| (ReplicaId(id), matched.map_or(0, |id| id.index))).collect())
     }
 
     /// Returns how long ago `member` last acknowledged this replica as leader, or `None` if it never has or this
@@ -326,8 +326,8 @@ impl Node {
     }
 
     /// Records how long this replica has made no progress, so that its peers see it in its status.
-    pub(crate) fn note_stall(&self, lasts: Duration) {
-        self.inner.stalled_ms.store(u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    pub(crate) fn note_stall(&self, duration: Duration) {
+        self.inner.stalled_ms.store(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     pub(crate) fn disk_flag(&self) -> &AtomicBool {
@@ -407,7 +407,7 @@ impl Node {
 
     /// Confirms this replica's leadership with a quorum, and returns the revision and term for a linearizable read.
     pub(super) async fn confirm_as_leader(&self, deadline: Instant) -> ReadConfirmation {
-        self.inner.confirms.confirm(deadline).await.map_err(|error| self.with_hint(error))
+        self.inner.quorum_confirmations.confirm(deadline).await.map_err(|error| self.with_hint(error))
     }
 
     /// Returns the current leader, if one is known.

@@ -25,10 +25,10 @@ use super::node::{Election, Node};
 use super::view::Leadership;
 
 /// How long a call waits for a leader to be known. This covers a typical election.
-const ELECTION_PATIENCE: Duration = Duration::from_millis(1_500);
+const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
 /// The amount by which a forwarded proposal's timeout is shortened, so that the leader gives up first and its response
 /// still arrives in time.
-const HOP: Duration = Duration::from_millis(50);
+const FORWARDING_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const FORWARDED_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
 
@@ -130,7 +130,7 @@ impl Node {
         Box::pin(async move {
             match node.leader_location(deadline).await {
                 Some(LeaderLocation::Elsewhere(leader)) => node.forward(leader, proposer, requests, deadline).await,
-                Some(LeaderLocation::Here) => match node.vouch(proposer.as_ref()) {
+                Some(LeaderLocation::Here) => match node.check_proposer(proposer.as_ref()) {
                     Ok(term) => node.propose_here(term, requests, deadline).await,
                     Err(error) => vec![Err(error); requests.len()],
                 },
@@ -158,7 +158,7 @@ impl Node {
         requests: Vec<Request>,
         deadline: Instant,
     ) -> Vec<Proposed> {
-        self.hinted(self.inner.batcher.propose(term, requests, deadline).await)
+        self.with_leader_hints(self.inner.batcher.propose(term, requests, deadline).await)
     }
 
     /// Proposes the requests in a frame that a follower has forwarded, without forwarding them again.
@@ -171,7 +171,7 @@ impl Node {
         frame: &[u8],
         deadline: Instant,
     ) -> Result<Vec<Proposed>, FrameError> {
-        Ok(self.hinted(self.inner.batcher.propose_frame(term, frame, deadline).await?))
+        Ok(self.with_leader_hints(self.inner.batcher.propose_frame(term, frame, deadline).await?))
     }
 
     /// Checks that the proposer's account is still valid, and returns the term to which the proposal must be
@@ -182,7 +182,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if this replica is not the leader, or if the account was removed or has expired.
-    pub(super) fn vouch(&self, proposer: Option<&Proposer>) -> Result<Option<u64>, ProposeError> {
+    pub(super) fn check_proposer(&self, proposer: Option<&Proposer>) -> Result<Option<u64>, ProposeError> {
         let Some(Proposer { account, secret }) = proposer else { return Ok(None) };
         let term = self.inner.clock.leads_in().ok_or(ProposeError::NoLeader { hint: None })?;
         match self.read_blocking(|state| state.role_of(account, secret, self.log_time(state))) {
@@ -195,13 +195,13 @@ impl Node {
     }
 
     /// Adds the currently known leader to each `NoLeader` error in `results`.
-    fn hinted(&self, mut answers: Vec<Proposed>) -> Vec<Proposed> {
-        for answer in &mut answers {
+    fn with_leader_hints(&self, mut results: Vec<Proposed>) -> Vec<Proposed> {
+        for answer in &mut results {
             if let Err(ProposeError::NoLeader { hint }) = answer {
                 *hint = self.hint();
             }
         }
-        answers
+        results
     }
 
     /// Returns where the leader is. Waits a moment if none is known or the known one may have crashed, so that an election costs
@@ -226,8 +226,8 @@ impl Node {
                 }
             }
         };
-        let patience = deadline.min(Instant::now() + ELECTION_PATIENCE);
-        tokio::time::timeout_at(patience.into(), located).await.ok()?
+        let wait_until = deadline.min(Instant::now() + ELECTION_WAIT);
+        tokio::time::timeout_at(wait_until.into(), located).await.ok()?
     }
 
     /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
@@ -239,9 +239,9 @@ impl Node {
         let Some(Election { term, .. }) = self.election() else { return };
         let mut leadership = self.leadership();
         let settled = leadership.wait_for(|now| now.leads || now.term > term);
-        let patience = deadline.min(Instant::now() + ELECTION_PATIENCE);
+        let wait_until = deadline.min(Instant::now() + ELECTION_WAIT);
         // If the time runs out, the command is refused as usual.
-        let _ = tokio::time::timeout_at(patience.into(), settled).await;
+        let _ = tokio::time::timeout_at(wait_until.into(), settled).await;
     }
 
     /// Forwards `requests` to `leader` and returns their results.
@@ -259,17 +259,17 @@ impl Node {
             let reason = format!("the commands of this call are too large to forward ({} bytes)", frame.len());
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(left.saturating_sub(HOP).as_millis()).unwrap_or(u64::MAX);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u64::try_from(remaining.saturating_sub(FORWARDING_MARGIN).as_millis()).unwrap_or(u64::MAX);
         let (account, secret) = proposer.map(|by| (by.account.to_string(), by.secret.0.to_vec())).unwrap_or_default();
         let (frame, account_secret_sha256) = (frame.into(), secret.into());
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
-        let handed = tokio::time::timeout_at(deadline.into(), self.hand_on(leader, proposal)).await;
-        match handed.unwrap_or_else(|_| Err(unknown("the deadline passed before the leader answered"))) {
-            Ok(answers) => {
-                let mut answers: Vec<_> = answers.iter().map(|bytes| answer::decode(bytes)).collect();
-                answers.resize(count, Err(unknown("the leader did not return a result for every command")));
-                answers
+        let sent = tokio::time::timeout_at(deadline.into(), self.send_to_leader(leader, proposal)).await;
+        match sent.unwrap_or_else(|_| Err(unknown("the deadline passed before the leader answered"))) {
+            Ok(results) => {
+                let mut results: Vec<_> = results.iter().map(|bytes| answer::decode(bytes)).collect();
+                results.resize(count, Err(unknown("the leader did not return a result for every command")));
+                results
             }
             Err(error) => vec![Err(error); count],
         }
@@ -277,7 +277,7 @@ impl Node {
 
     /// Sends `proposal` to the leader and returns the encoded results. Uses the shared proposal stream, or a unary call
     /// if the leader runs an earlier release.
-    async fn hand_on(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
+    async fn send_to_leader(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
         let (id, term) = (leader.id.0, leader.term);
         let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
@@ -299,14 +299,14 @@ impl Node {
         let (mut client, caller) = self.peer_client(id).map_err(not_reached)?;
         let peer::Proposal { frame, timeout_ms, account, account_secret_sha256, .. } = proposal;
         let message = peer::ProposeRequest { caller: Some(caller), frame, timeout_ms, account, account_secret_sha256 };
-        let answered = client.propose(message).await.map_err(|status| what_failed(&status, Some(leader)))?;
+        let answered = client.propose(message).await.map_err(|status| classify_failure(&status, Some(leader)))?;
         Ok(answered.into_inner().answers)
     }
 }
 
 /// Classifies a failed call by whether the proposal can have had an effect. It cannot if the leader rejected the call
 /// or no connection was established.
-fn what_failed(status: &Status, hint: Option<LeaderHint>) -> ProposeError {
+fn classify_failure(status: &Status, hint: Option<LeaderHint>) -> ProposeError {
     match status.code() {
         Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
             ProposeError::NotAccepted { reason: status.message().to_owned() }

@@ -27,7 +27,7 @@ use super::types::ReplicaId;
 
 /// How long the log is retained for a follower, from the start of its snapshot transfer. This is longer than a large
 /// state takes on a slow link.
-const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
+const FOLLOWER_RETENTION: Duration = Duration::from_secs(30 * 60);
 
 /// Decides how much of the Raft log can be purged.
 #[derive(Debug)]
@@ -54,13 +54,13 @@ struct CatchUp {
     covered: u64,
     since: Instant,
     /// The index at which the follower counts as caught up, or `None` until it has installed the snapshot.
-    goal: Option<u64>,
+    target_index: Option<u64>,
 }
 
 impl CatchUp {
     fn needs_log(&self, acknowledged: impl Fn(ReplicaId) -> Option<u64>, now: Instant) -> bool {
-        let is_behind = self.goal.is_none_or(|goal| acknowledged(self.follower).is_some_and(|has| has < goal));
-        is_behind && now.saturating_duration_since(self.since) < KEPT_FOR
+        let is_behind = self.target_index.is_none_or(|target_index| acknowledged(self.follower).is_some_and(|matched| matched < target_index));
+        is_behind && now.saturating_duration_since(self.since) < FOLLOWER_RETENTION
     }
 }
 
@@ -75,7 +75,7 @@ impl PurgePolicy {
         let mut followers = self.followers.lock();
         followers.sent += 1;
         let number = followers.sent;
-        followers.catching_up.insert(number, CatchUp { follower, covered, since: Instant::now(), goal: None });
+        followers.catching_up.insert(number, CatchUp { follower, covered, since: Instant::now(), target_index: None });
         SnapshotTransfer { policy: Arc::clone(self), number }
     }
 
@@ -91,8 +91,8 @@ impl PurgePolicy {
     ) -> u64 {
         let mut followers = self.followers.lock();
         followers.last_log = last_log;
-        followers.catching_up.retain(|_, one| one.needs_log(&acknowledged, now));
-        let needed = followers.catching_up.values().map(|one| one.covered).min();
+        followers.catching_up.retain(|_, catch_up| catch_up.needs_log(&acknowledged, now));
+        let needed = followers.catching_up.values().map(|catch_up| catch_up.covered).min();
         covered.saturating_sub(self.keep).min(needed.unwrap_or(u64::MAX))
     }
 
@@ -116,8 +116,8 @@ impl SnapshotTransfer {
     pub fn installed(self) {
         let mut followers = self.policy.followers.lock();
         let last_log = followers.last_log;
-        if let Some(one) = followers.catching_up.get_mut(&self.number) {
-            one.goal = Some(last_log.max(one.covered));
+        if let Some(catch_up) = followers.catching_up.get_mut(&self.number) {
+            catch_up.target_index = Some(last_log.max(catch_up.covered));
         }
     }
 }
@@ -125,7 +125,7 @@ impl SnapshotTransfer {
 impl Drop for SnapshotTransfer {
     fn drop(&mut self) {
         let mut followers = self.policy.followers.lock();
-        if followers.catching_up.get(&self.number).is_some_and(|one| one.goal.is_none()) {
+        if followers.catching_up.get(&self.number).is_some_and(|catch_up| catch_up.target_index.is_none()) {
             followers.catching_up.remove(&self.number);
         }
     }
@@ -138,7 +138,7 @@ mod tests {
     const NEWCOMER: ReplicaId = 1_042;
 
     /// Creates a policy that retains ten entries, and starts sending a snapshot at index 700.
-    fn sending() -> (Arc<PurgePolicy>, SnapshotTransfer) {
+    fn policy_with_transfer() -> (Arc<PurgePolicy>, SnapshotTransfer) {
         let policy = Arc::new(PurgePolicy::new(10));
         assert_eq!(policy.last_given_up(700, 720, |_| None, Instant::now()), 690);
         let transfer = policy.begin(NEWCOMER, 700);
@@ -146,45 +146,45 @@ mod tests {
     }
 
     #[test]
-    fn the_log_after_a_snapshot_is_kept_until_its_follower_has_caught_up() {
-        let (policy, transfer) = sending();
+    fn retains_log_until_follower_has_caught_up() {
+        let (policy, transfer) = policy_with_transfer();
         let now = Instant::now();
-        let given_up = |covered, last_log, has: u64| {
-            policy.last_given_up(covered, last_log, |id| (id == NEWCOMER).then_some(has), now)
+        let purge_limit = |covered, last_log, matched: u64| {
+            policy.last_given_up(covered, last_log, |id| (id == NEWCOMER).then_some(matched), now)
         };
-        assert_eq!(given_up(1_500, 1_510, 0), 700, "it is on its way");
+        assert_eq!(purge_limit(1_500, 1_510, 0), 700, "it is on its way");
         transfer.installed();
-        assert_eq!(given_up(1_600, 1_650, 700), 700);
-        assert_eq!(given_up(1_700, 1_710, 1_509), 700, "the follower still lacks an entry from before the installation");
-        assert_eq!(given_up(1_700, 1_710, 1_510), 1_690);
-        assert_eq!(given_up(1_800, 1_810, 0), 1_790, "it is a follower like any other");
+        assert_eq!(purge_limit(1_600, 1_650, 700), 700);
+        assert_eq!(purge_limit(1_700, 1_710, 1_509), 700, "the follower still lacks an entry from before the installation");
+        assert_eq!(purge_limit(1_700, 1_710, 1_510), 1_690);
+        assert_eq!(purge_limit(1_800, 1_810, 0), 1_790, "it is a follower like any other");
     }
 
     #[test]
-    fn the_follower_that_is_furthest_behind_counts() {
-        let (policy, first) = sending();
+    fn retains_log_for_the_slowest_follower() {
+        let (policy, first) = policy_with_transfer();
         let second = policy.begin(NEWCOMER + 1, 900);
-        let given_up = || policy.last_given_up(1_500, 1_510, |_| Some(0), Instant::now());
-        assert_eq!(given_up(), 700);
+        let purge_limit = || policy.last_given_up(1_500, 1_510, |_| Some(0), Instant::now());
+        assert_eq!(purge_limit(), 700);
         drop(first);
-        assert_eq!(given_up(), 900, "the first transfer has failed");
+        assert_eq!(purge_limit(), 900, "the first transfer has failed");
         drop(second);
-        assert_eq!(given_up(), 1_490);
+        assert_eq!(purge_limit(), 1_490);
     }
 
     #[test]
-    fn nothing_is_kept_for_a_follower_that_does_not_come() {
-        let given_up = |policy: &PurgePolicy, now| policy.last_given_up(1_500, 1_510, |_| Some(700), now);
-        let (policy, late) = sending();
+    fn releases_log_if_follower_never_catches_up() {
+        let purge_limit = |policy: &PurgePolicy, now| policy.last_given_up(1_500, 1_510, |_| Some(700), now);
+        let (policy, late) = policy_with_transfer();
         let began = Instant::now();
-        assert_eq!(given_up(&policy, began + KEPT_FOR / 2), 700);
-        assert_eq!(given_up(&policy, began + KEPT_FOR), 1_490);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION / 2), 700);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION), 1_490);
         late.installed();
-        assert_eq!(given_up(&policy, began), 1_490, "it is sent another snapshot");
-        let (policy, _transfer) = sending();
+        assert_eq!(purge_limit(&policy, began), 1_490, "it is sent another snapshot");
+        let (policy, _transfer) = policy_with_transfer();
         policy.forget_followers();
-        assert_eq!(given_up(&policy, began), 1_490, "the disk is low");
-        let (policy, removed) = sending();
+        assert_eq!(purge_limit(&policy, began), 1_490, "the disk is low");
+        let (policy, removed) = policy_with_transfer();
         removed.installed();
         assert_eq!(policy.last_given_up(1_500, 1_510, |_| None, began), 1_490, "it is no follower any more");
     }

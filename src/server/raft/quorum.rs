@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_follows_since_the_older_of_the_answers_that_it_needs() {
+    fn quorum_time_is_the_oldest_acknowledgement_in_the_majority() {
         // Use times in the past, because the leader's own time is always the present.
         let (answers, start) = (Answers::default(), Instant::now() - Duration::from_secs(1_000));
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_has_elected_another_does_not_follow() {
+    fn ignores_responses_with_a_higher_vote() {
         let answers = Answers::default();
         let refusal = Err(StreamAppendError::HigherVote(Vote::new(9, 2)));
         answers.record(2, Sent { term: 3, at: Instant::now() }, &refusal);

@@ -23,7 +23,7 @@ use super::view::ReadError;
 /// The maximum number of reads that may wait for one confirmation. Further reads are rejected.
 const READS_MAX: usize = 65_536;
 /// The timeout for one confirmation. If it expires, there is no quorum or an election is in progress.
-pub(super) const ROUND_MAX: Duration = Duration::from_secs(2);
+pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A confirmed revision, and the term in which it was confirmed.
 pub type ReadConfirmation = Result<(Revision, u64), ReadError>;
@@ -62,7 +62,7 @@ async fn run(
 ) {
     let mut readers = Vec::new();
     while queue.recv_many(&mut readers, READS_MAX).await > 0 {
-        let round = tokio::time::timeout(ROUND_MAX, ask()).await;
+        let round = tokio::time::timeout(CONFIRMATION_TIMEOUT, ask()).await;
         let answer = round.unwrap_or(Err(ReadError::NoLeader { hint: None }));
         // A send fails only if the reader has stopped waiting.
         readers.drain(..).for_each(|reader: oneshot::Sender<ReadConfirmation>| drop(reader.send(answer.clone())));
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn readers_share_a_question_that_was_asked_after_they_came() {
+    async fn readers_share_a_confirmation_that_began_after_they_arrived() {
         let asked = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&asked);
         let reads = ReadIndex::start(move || {

@@ -37,9 +37,9 @@ use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 
 /// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
 /// to find each other.
-const ROUND_MIN: Duration = Duration::from_millis(25);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
 /// The upper limit for the delay between rounds, which doubles each time.
-const ROUND_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// A data directory whose log and state have been opened.
 pub(super) struct OpenData {
@@ -50,7 +50,7 @@ pub(super) struct OpenData {
 
 impl OpenData {
     /// Returns a summary of the stored Raft state, or `None` if the replica is empty.
-    async fn memory(&self) -> Option<Memory> {
+    async fn stored_summary(&self) -> Option<Memory> {
         if self.log.is_empty() {
             return None;
         }
@@ -108,7 +108,7 @@ async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
 }
 
 /// The inputs needed to determine a starting replica's role.
-pub(super) struct Search<'a> {
+pub(super) struct RoleResolver<'a> {
     pub(super) settings: &'a NodeSettings,
     pub(super) hooks: &'a Hooks,
     pub(super) marks: &'a mpsc::UnboundedSender<Mark>,
@@ -118,7 +118,7 @@ pub(super) struct Search<'a> {
     pub(super) channels: &'a Channels,
 }
 
-impl Search<'_> {
+impl RoleResolver<'_> {
     /// Waits until the replica may run, and returns its opened data. Also returns the initial members if this replica
     /// must initialize the cluster.
     ///
@@ -132,30 +132,30 @@ impl Search<'_> {
             let identity = folder.identity;
             self.introduce(Introduction { identity, ..self.introduction() });
             let me = self.introduction();
-            let (opened, mut answers) = tokio::join!(self.open(folder), ask_around(&me, self.places(), self.channels));
+            let (opened, mut answers) = tokio::join!(self.open(folder), ask_around(&me, self.endpoints(), self.channels));
             let opened = opened?;
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
             }
-            let memory = opened.memory().await;
-            let cluster = memory.as_ref().map_or_else(String::new, |memory| memory.cluster.clone());
+            let stored_summary = opened.stored_summary().await;
+            let cluster = stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
-            self.introduce(Introduction { cluster, empty: memory.is_none(), removed, ..me });
+            self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
-            let (mut logged, mut pause) = (String::new(), ROUND_MIN);
+            let (mut logged, mut pause) = (String::new(), RETRY_DELAY_MIN);
             folder = loop {
-                match decide(&self.introduction(), memory.as_ref(), &founders, &answers) {
+                match decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers) {
                     Decision::Continue => return Ok((opened, None)),
                     Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
                     Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
                     Decision::Join(id) | Decision::Initialize(id, _) => {
-                        break remake(opened, move |folder| folder.renumber(id)).await?;
+                        break recreate_data_dir(opened, move |folder| folder.renumber(id)).await?;
                     }
                     Decision::StartAnew(reason) => {
                         tracing::warn!(reason, "REPLICA_REMOVED: this replica moves its data aside and starts empty");
                         let configured = self.settings.replica_id.map(|id| id.0);
-                        break remake(opened, move |folder| folder.start_anew(configured)).await?;
+                        break recreate_data_dir(opened, move |folder| folder.start_anew(configured)).await?;
                     }
                     Decision::Duplicated(endpoint) => {
                         return Err(StartError::Duplicated { replica: identity.replica, endpoint });
@@ -165,13 +165,13 @@ impl Search<'_> {
                             tracing::info!(%reason, "waiting to become a member");
                             logged.clone_from(&reason);
                             // Reset the backoff, because one change is often followed by another.
-                            pause = ROUND_MIN;
+                            pause = RETRY_DELAY_MIN;
                         }
                         self.hooks.progress.send_replace(reason);
                         self.introduce(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
-                        pause = ROUND_MAX.min(pause * 2);
-                        answers = ask_around(&self.introduction(), self.places(), self.channels).await;
+                        pause = RETRY_DELAY_MAX.min(pause * 2);
+                        answers = ask_around(&self.introduction(), self.endpoints(), self.channels).await;
                     }
                 }
             };
@@ -188,7 +188,7 @@ impl Search<'_> {
 
     /// Returns the peer endpoints to ask. If this replica does not know its id, its own endpoint is included so that it
     /// can recognize itself.
-    fn places(&self) -> impl Iterator<Item = String> {
+    fn endpoints(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
         self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned()
     }
@@ -197,9 +197,9 @@ impl Search<'_> {
     async fn ask_members(&self, me: &Introduction, opened: &OpenData, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);
-        let places = others.map(|(_, member)| member.peer.clone()).filter(|place| !answers.contains_key(place));
-        let places: Vec<String> = places.collect();
-        answers.extend(ask_around(me, places, self.channels).await);
+        let endpoints = others.map(|(_, member)| member.peer.clone()).filter(|endpoint| !answers.contains_key(endpoint));
+        let endpoints: Vec<String> = endpoints.collect();
+        answers.extend(ask_around(me, endpoints, self.channels).await);
     }
 
     async fn open(&self, folder: DataDir) -> Result<OpenData, StartError> {
@@ -223,7 +223,7 @@ impl Search<'_> {
 }
 
 /// Closes the databases and recreates the data directory with `make`.
-async fn remake(
+async fn recreate_data_dir(
     opened: OpenData,
     make: impl FnOnce(DataDir) -> Result<DataDir, DataDirError> + Send + 'static,
 ) -> Result<DataDir, StartError> {
@@ -251,7 +251,7 @@ mod tests {
     use crate::raft::types::{Payload, log_id};
 
     #[tokio::test]
-    async fn the_cluster_is_known_though_only_the_log_has_it() {
+    async fn finds_cluster_id_in_unapplied_log() {
         let (_guard, mut log, _machine, shared) = fresh();
         assert_eq!(find_cluster(&log, &shared).await, "", "it is empty");
         let bootstrap = Bootstrap { cluster: "build-farm".into(), unix_ms: 1, voters: BTreeSet::new() };

@@ -42,7 +42,7 @@ use super::node::{Inner, Node, Slot};
 use super::purge::PurgePolicy;
 use super::quorum::Answers;
 use super::read::{ReadIndex, ask_quorum};
-use super::role::{OpenData, Search, blocking};
+use super::role::{OpenData, RoleResolver, blocking};
 use super::settings::{NodeSettings, openraft_config};
 use super::state::StateMachine;
 use super::state::shared::{Mark, cluster_of};
@@ -154,7 +154,7 @@ impl Node {
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
         let founders = founders(&settings);
-        let run_discovery = Search {
+        let run_discovery = RoleResolver {
             settings: &settings,
             hooks: &hooks,
             marks: &marks,
@@ -280,7 +280,7 @@ async fn build(
     let raft = Raft::build(identity.replica, config, network, opened.log, machine).await;
     let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
     let asked = (raft.clone(), Arc::clone(&answers));
-    let confirms = ReadIndex::start(move || {
+    let quorum_confirmations = ReadIndex::start(move || {
         let (raft, answers) = asked.clone();
         Box::pin(async move { ask_quorum(&raft, &answers).await })
     });
@@ -301,7 +301,7 @@ async fn build(
         transport: settings.transport.clone(),
         introduction,
         reconciler: Reconciler::default(),
-        confirms,
+        quorum_confirmations,
         reads: OnceLock::new(),
         cluster: OnceLock::new(),
         relay: Arc::clone(&hooks.relay),
@@ -319,7 +319,7 @@ async fn build(
         let inner = weak.upgrade();
         Box::pin(async move {
             let inner = inner.ok_or(super::ReadError::Stopping)?;
-            Node { inner }.ask_leader(read::ROUND_MAX).await
+            Node { inner }.ask_leader(read::CONFIRMATION_TIMEOUT).await
         })
     });
     assert!(node.inner.reads.set(reads).is_ok(), "set here only");

@@ -99,21 +99,21 @@ impl Peer {
         Follower { id: self.target, answers: Arc::clone(&self.network.answers) }
     }
 
-    async fn within<T>(
+    async fn call_with_timeout<T>(
         &self,
         option: &RPCOption,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, Error> {
         let limit = option.soft_ttl();
-        let answer = tokio::time::timeout(limit, call).await.map_err(|_| {
+        let response = tokio::time::timeout(limit, call).await.map_err(|_| {
             let text = format!("no answer within {} ms", limit.as_millis());
             RPCError::Network(NetworkError::new(&AnyError::error(text)))
         })?;
-        answer.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
+        response.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
     }
 }
 
-fn garbled(error: DecodeError) -> Error {
+fn decode_error(error: DecodeError) -> Error {
     RPCError::Network(NetworkError::new(&error))
 }
 
@@ -141,9 +141,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             if self.purpose == Purpose::Heartbeat {
                 let mut heartbeats = std::mem::take(&mut self.heartbeats);
                 let client = || Ok((self.client()?, self.caller()));
-                let answer = heartbeats.send(client, &self.follower(), &self.network.clock, input).await?;
+                let response = heartbeats.send(client, &self.follower(), &self.network.clock, input).await?;
                 self.heartbeats = heartbeats;
-                return Ok(futures_util::stream::iter(answer.map(Ok)).boxed());
+                return Ok(futures_util::stream::iter(response.map(Ok)).boxed());
             }
             let Network { clock, stall, pending, .. } = self.network.clone();
             // The leader is busy only if more than one command is pending, because the one just committed is still
@@ -160,8 +160,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let message = peer::VoteRequest { caller: Some(self.caller()), body: frame::put_ask(&request) };
-        let answer = self.within(&option, self.client()?.vote(message)).await?;
-        frame::take_voted(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.vote(message)).await?;
+        frame::take_voted(response.body).map_err(decode_error)
     }
 
     async fn pre_vote(
@@ -170,8 +170,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let message = peer::PreVoteRequest { caller: Some(self.caller()), body: frame::put_ask(&request) };
-        let answer = self.within(&option, self.client()?.pre_vote(message)).await?;
-        frame::take_voted(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.pre_vote(message)).await?;
+        frame::take_voted(response.body).map_err(decode_error)
     }
 
     async fn full_snapshot(
@@ -184,12 +184,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let client = self.client().map_err(StreamingError::from)?;
         let transfer = self.network.purge.begin(self.target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let sending = snapshot::send(client, self.caller(), vote, snapshot.snapshot, &self.network.rebuild);
-        let answer = tokio::select! {
+        let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            answer = sending => answer?,
+            response = sending => response?,
         };
         transfer.installed();
-        Ok(answer)
+        Ok(response)
     }
 
     async fn transfer_leader(
@@ -198,7 +198,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
         let message = peer::TransferLeaderRequest { caller: Some(self.caller()), body: frame::put_hand_over(&request) };
-        let answer = self.within(&option, self.client()?.transfer_leader(message)).await?;
-        frame::take_handed(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.transfer_leader(message)).await?;
+        frame::take_handed(response.body).map_err(decode_error)
     }
 }

@@ -29,12 +29,12 @@ use crate::raft::types::{LogId, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
 /// The size of an append request without its entries.
-const APPEND_HEAD_BYTES: usize = 1 + 17 + 17 + 17 + 4;
+const APPEND_HEADER_BYTES: usize = 1 + 17 + 17 + 17 + 4;
 
 /// Encodes an append request.
 pub fn put_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let entries: usize = request.entries.iter().map(entry_size).sum();
-    let mut out = Vec::with_capacity(APPEND_HEAD_BYTES + entries);
+    let mut out = Vec::with_capacity(APPEND_HEADER_BYTES + entries);
     out.push(VERSION);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.prev_log_id.as_ref());
@@ -50,7 +50,7 @@ pub fn put_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_append(body: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let vote = take_vote(&mut input)?;
     let prev_log_id = take_log_id(&mut input)?;
     let leader_commit = take_log_id(&mut input)?;
@@ -89,7 +89,7 @@ pub fn put_appended(result: &StreamAppendResult<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_appended(body: Bytes) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let result = match take_kind(&mut input)? {
         0 => Ok(take_log_id(&mut input)?),
         1 => Err(StreamAppendError::Conflict(take_some_log_id(&mut input)?)),
@@ -114,7 +114,7 @@ pub fn put_ask(request: &VoteRequest<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_ask(body: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let mut request = VoteRequest::new(take_vote(&mut input)?, take_log_id(&mut input)?);
     request.leadership_transfer = take_flag(&mut input, "transfer mark")?;
     finish(&input)?;
@@ -135,7 +135,7 @@ pub fn put_voted(response: &VoteResponse<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_voted(body: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let vote = take_vote(&mut input)?;
     let granted = take_flag(&mut input, "granted mark")?;
     let last = take_log_id(&mut input)?;
@@ -157,7 +157,7 @@ pub fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_hand_over(body: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let vote = take_vote(&mut input)?;
     let to = input.try_get_u64_le().map_err(|_| DecodeError::Short("the successor"))?;
     let last = take_log_id(&mut input)?;
@@ -189,7 +189,7 @@ pub fn put_handed(response: &TransferLeaderResponse<TypeConfig>) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let response = match take_kind(&mut input)? {
         0 => Ok(()),
         1 => {
@@ -218,7 +218,7 @@ pub fn put_lone_vote(vote: &Vote) -> Bytes {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_lone_vote(body: Bytes) -> Result<Vote, DecodeError> {
-    let mut input = versioned(body)?;
+    let mut input = strip_version(body)?;
     let vote = take_vote(&mut input)?;
     finish(&input)?;
     Ok(vote)
@@ -232,7 +232,7 @@ pub fn take_installed(body: Bytes) -> Result<SnapshotResponse<TypeConfig>, Decod
     take_lone_vote(body).map(SnapshotResponse::new)
 }
 
-fn versioned(mut body: Bytes) -> Result<Bytes, DecodeError> {
+fn strip_version(mut body: Bytes) -> Result<Bytes, DecodeError> {
     match body.try_get_u8() {
         Ok(VERSION) => Ok(body),
         Ok(value) => Err(DecodeError::Unknown { what: "version", value: value.into() }),
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_comes_back_as_it_went() {
+    fn all_messages_round_trip() {
         let back = take_append(put_append(&append())).unwrap();
         assert_eq!(
             (back.vote, back.prev_log_id, back.leader_commit),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_message_and_one_of_another_version_are_errors() {
+    fn rejects_truncated_messages_and_unknown_versions() {
         let whole = put_append(&append());
         for length in 0..whole.len() {
             assert!(take_append(whole.slice(..length)).is_err(), "cut to {length}");

@@ -28,11 +28,11 @@ type Error = RPCError<TypeConfig>;
 
 /// The heartbeat stream to one follower. It is opened on first use.
 #[derive(Default)]
-pub struct HeartbeatStream(Option<Open>);
+pub struct HeartbeatStream(Option<OpenStream>);
 
-struct Open {
+struct OpenStream {
     requests: mpsc::Sender<peer::AppendRequest>,
-    answers: Streaming<peer::AppendResponse>,
+    responses: Streaming<peer::AppendResponse>,
 }
 
 impl HeartbeatStream {
@@ -63,12 +63,12 @@ impl HeartbeatStream {
             let (requests, sent) = mpsc::channel(1);
             let first = append_message(clock, &request, Some(caller));
             requests.try_send(first).expect("a new channel has room for one message");
-            let answers = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
-            open = Some(Open { requests, answers: answers.into_inner() });
+            let responses = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
+            open = Some(OpenStream { requests, responses: responses.into_inner() });
         }
         let mut open = open.expect("it was opened above");
-        let Some(answer) = open.answers.message().await.map_err(|status| refused(&status))? else { return Ok(None) };
-        let result = frame::take_appended(answer.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else { return Ok(None) };
+        let result = frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
         follower.answered(sent, &result);
         if result.is_ok() {
             self.0 = Some(open);

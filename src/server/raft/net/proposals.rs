@@ -15,7 +15,7 @@ use crate::raft::types::ReplicaId;
 
 /// The limits of the proposal stream. It is closed when idle, because both ends of an open stream are pinged twice a
 /// second.
-const RULES: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
+const STREAM_RULES: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
 
 /// A leader's replica id and term.
 type Leader = (ReplicaId, u64);
@@ -38,13 +38,13 @@ impl Proposals {
         proposal: peer::Proposal,
         peer_client: impl FnOnce() -> Result<(PeerClient, peer::Caller), String>,
     ) -> Result<Option<Answer<peer::ProposalAnswer>>, String> {
-        let mut present = self.0.lock();
+        let mut current = self.0.lock();
         let stream =
-            match present.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.standing(), stream)) {
+            match current.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.standing(), stream)) {
                 Some((Standing::Open, stream)) => stream,
                 // The leader cannot have been upgraded since, because a restarted replica leads in a different term.
                 Some((Standing::Unserved, _)) => return Ok(None),
-                Some((Standing::Ended, _)) | None => &present.insert((leader, open(peer_client()?))).1,
+                Some((Standing::Ended, _)) | None => &current.insert((leader, open(peer_client()?))).1,
             };
         let size = proposal.encoded_len();
         let Ok(answer) = stream.send(|tag| Ok::<_, Infallible>((peer::Proposal { tag, ..proposal }, size)));
@@ -55,7 +55,7 @@ impl Proposals {
 fn open((mut client, caller): (PeerClient, peer::Caller)) -> Stream {
     // Only the first message identifies the caller.
     let mut caller = Some(caller);
-    Stream::open(RULES, |batches| async move {
+    Stream::open(STREAM_RULES, |batches| async move {
         let requests = batches.map(move |proposals| peer::ProposeAllRequest { caller: caller.take(), proposals });
         let messages = client.propose_all(requests).await?.into_inner();
         Ok(messages.map_ok(|message| message.answers.into_iter().map(|answer| (answer.tag, answer)).collect()))
@@ -71,8 +71,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_replica_without_streams_is_not_asked_for_one_again_while_it_leads() {
-        let stream = Stream::open(RULES, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
+    async fn does_not_retry_streams_on_a_leader_that_lacks_them() {
+        let stream = Stream::open(STREAM_RULES, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
         let proposals = Proposals(Mutex::new(Some(((2, 5), stream))));
         let send = |leader| proposals.send(leader, peer::Proposal::default(), || Err("another stream".to_owned()));
         let first = send((2, 5)).unwrap().unwrap();

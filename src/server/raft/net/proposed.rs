@@ -20,11 +20,11 @@ use crate::raft::node::Node;
 use crate::raft::propose::Proposer;
 
 /// The longest timeout that a peer may request. It exceeds a client's longest wait, which is one hour.
-const PATIENCE_MAX: Duration = Duration::from_secs(2 * 3_600);
+const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(2 * 3_600);
 
 /// Converts the timeout of a peer's call to a deadline, at most [`PEER_TIMEOUT_MAX`] from now.
 pub(super) fn deadline(timeout_ms: u64) -> Instant {
-    Instant::now() + Duration::from_millis(timeout_ms).min(PATIENCE_MAX)
+    Instant::now() + Duration::from_millis(timeout_ms).min(PEER_TIMEOUT_MAX)
 }
 
 /// Proposes the commands of a forwarded frame and returns one encoded result for each.
@@ -35,7 +35,7 @@ pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Ve
     let refused = |error: &dyn std::fmt::Display| Status::failed_precondition(error.to_string());
     let deadline = deadline(proposal.timeout_ms);
     node.await_first_entry(deadline).await;
-    let term = node.vouch(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
+    let term = node.check_proposer(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
     let answers = node.propose_frame(term, &proposal.frame, deadline).await;
     Ok(answers.map_err(|error| refused(&error))?.into_iter().map(answer::encode).collect())
 }
@@ -56,16 +56,16 @@ pub(super) fn answers(
     messages: Streaming<peer::ProposeAllRequest>,
 ) -> impl Stream<Item = Result<peer::ProposeAllResponse, Status>> + Send + 'static {
     let stopped = node.stopped().map(|_| Status::unavailable("the replica is stopping"));
-    serve(Proposed { node, caller: None }, messages, stopped)
+    serve(ProposalHandler { node, caller: None }, messages, stopped)
 }
 
-struct Proposed {
+struct ProposalHandler {
     node: Node,
     /// The caller's identity, from the first message of the stream.
     caller: Option<peer::Caller>,
 }
 
-impl Handler for Proposed {
+impl Handler for ProposalHandler {
     /// There is no limit here, because the leader's queue already bounds the proposals in flight.
     const UNDER_WAY_MAX: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;

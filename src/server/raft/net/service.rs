@@ -37,9 +37,9 @@ use crate::raft::view::StopReason;
 
 /// How long a vote request waits for a starting replica. This is at most the minimum election timeout, which is also
 /// the request's own timeout.
-const SOON: Duration = Duration::from_millis(200);
+const VOTE_STARTUP_WAIT: Duration = Duration::from_millis(200);
 /// The interval at which a waiting vote request checks whether the replica has started.
-const CHECK_EVERY: Duration = Duration::from_millis(5);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The gRPC service that handles calls from other replicas.
 #[derive(Clone)]
@@ -61,11 +61,11 @@ impl Service {
 
     /// Returns the node, waiting briefly if the replica is still starting. Replicas that start together receive vote
     /// requests while they are still reading the membership, and a rejected request costs an election timeout.
-    async fn node_soon(&self) -> Result<Node, Status> {
-        let begun = Instant::now();
+    async fn wait_for_node(&self) -> Result<Node, Status> {
+        let started = Instant::now();
         loop {
             match self.node() {
-                Err(_) if begun.elapsed() < SOON => tokio::time::sleep(CHECK_EVERY).await,
+                Err(_) if started.elapsed() < VOTE_STARTUP_WAIT => tokio::time::sleep(STARTUP_POLL_INTERVAL).await,
                 answer => return answer,
             }
         }
@@ -132,20 +132,20 @@ impl PeerService for Service {
 
     method!(Service, vote, peer::VoteRequest, peer::VoteResponse, |service, request| {
         let request = request.into_inner();
-        service.node_soon().await?;
+        service.wait_for_node().await?;
         let (node, _) = service.admit_raft(request.caller.as_ref())?;
-        let ask = frame::take_ask(request.body).map_err(garbled)?;
+        let vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
-        let voted = node.raft().vote(ask).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let voted = node.raft().vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(peer::VoteResponse { body: frame::put_voted(&voted) }))
     });
 
     method!(Service, pre_vote, peer::PreVoteRequest, peer::PreVoteResponse, |service, request| {
         let request = request.into_inner();
         let (node, _) = service.admit_raft(request.caller.as_ref())?;
-        let ask = frame::take_ask(request.body).map_err(garbled)?;
+        let vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
-        let voted = node.raft().pre_vote(ask).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let voted = node.raft().pre_vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(peer::PreVoteResponse { body: frame::put_voted(&voted) }))
     });
 
@@ -153,14 +153,14 @@ impl PeerService for Service {
         let mut parts = request.into_inner();
         let head = snapshot::receive_head(&mut parts).await?;
         let (node, from) = service.admit_raft(head.caller.as_ref())?;
-        let vote = frame::take_lone_vote(head.vote.clone()).map_err(garbled)?;
+        let vote = frame::take_lone_vote(head.vote.clone()).map_err(decode_error)?;
         let known = node.raft().server_metrics().borrow_watched().vote;
         if known > vote {
             // Tell a deposed leader about the higher vote before it sends the whole snapshot.
             return Ok(Response::new(peer::InstallSnapshotResponse { body: frame::put_lone_vote(&known) }));
         }
-        let _alone = node.shared().receiving.try_lock();
-        let _alone = _alone.map_err(|_| Status::unavailable("another snapshot is being received"))?;
+        let _receive_guard = node.shared().receiving.try_lock();
+        let _receive_guard = _receive_guard.map_err(|_| Status::unavailable("another snapshot is being received"))?;
         tracing::info!(from, %vote, "receiving a snapshot");
         let received = snapshot::receive(node.shared(), &head, &mut parts).await?;
         let meta = received.meta().clone();
@@ -174,11 +174,11 @@ impl PeerService for Service {
     method!(Service, transfer_leader, peer::TransferLeaderRequest, peer::TransferLeaderResponse, |service, request| {
         let request = request.into_inner();
         let (node, _) = service.admit_raft(request.caller.as_ref())?;
-        let hand_over = frame::take_hand_over(request.body).map_err(garbled)?;
+        let transfer = frame::take_hand_over(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
-        let handed = node.raft().handle_transfer_leader(hand_over).await;
-        let handed = handed.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
-        Ok(Response::new(peer::TransferLeaderResponse { body: frame::put_handed(&handed) }))
+        let result = node.raft().handle_transfer_leader(transfer).await;
+        let result = result.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
+        Ok(Response::new(peer::TransferLeaderResponse { body: frame::put_handed(&result) }))
     });
 
     method!(Service, propose, peer::ProposeRequest, peer::ProposeResponse, |service, request| {
@@ -219,7 +219,7 @@ fn track_call(node: &Node) -> Result<TaskTrackerToken, Status> {
     node.track_call().ok_or_else(|| Status::unavailable("the replica is stopping"))
 }
 
-fn garbled(error: crate::raft::log::encoding::DecodeError) -> Status {
+fn decode_error(error: crate::raft::log::encoding::DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
@@ -301,7 +301,7 @@ impl AppendRequests {
                 break message;
             }
         };
-        let request = without_later_commit(frame::take_append(message.body).map_err(garbled)?);
+        let request = without_later_commit(frame::take_append(message.body).map_err(decode_error)?);
         self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
         self.received.lock().push_back(ReceivedMessage {
             at: Instant::now(),

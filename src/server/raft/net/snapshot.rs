@@ -44,7 +44,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the sender waits for the installation to finish after the last chunk.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of chunks that the sender reads ahead.
-const QUEUE_CHUNKS: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 
 /// Why a snapshot could not be sent.
 enum SendError {
@@ -74,12 +74,12 @@ pub async fn send(
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
         Err(failed) => failed,
     };
-    let suspect = match &failed {
+    let may_be_damaged = match &failed {
         SendError::Call(status) => status.code() == Code::DataLoss,
         SendError::Read(_) => true,
     };
-    if suspect && !snapshot.is_damaged() {
-        verify_own(snapshot, rebuild).await;
+    if may_be_damaged && !snapshot.is_damaged() {
+        verify_local_snapshot(snapshot, rebuild).await;
     }
     Err(match failed {
         SendError::Call(status) => stream::refused(&status),
@@ -88,7 +88,7 @@ pub async fn send(
 }
 
 /// Verifies the local snapshot after a transfer suggested damage, and requests a rebuild if it is damaged.
-async fn verify_own(snapshot: SnapshotDir, rebuild: &Notify) {
+async fn verify_local_snapshot(snapshot: SnapshotDir, rebuild: &Notify) {
     let files = snapshot.clone();
     let verified =
         tokio::task::spawn_blocking(move || files.verify()).await.unwrap_or_else(|e| Err(io::Error::other(e)));
@@ -105,14 +105,14 @@ async fn transfer(
     vote: Vote,
     snapshot: SnapshotDir,
 ) -> Result<Bytes, SendError> {
-    let (parts, queue) = mpsc::channel(QUEUE_CHUNKS);
-    let feeder = tokio::spawn(feed(parts, caller, vote, snapshot));
+    let (parts, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
+    let feeder = tokio::spawn(send_parts(parts, caller, vote, snapshot));
     // The response arrives only after the last part, so send the parts while waiting for it. Once they are all sent,
     // the installation timeout applies.
     let call = client.install_snapshot(ReceiverStream::new(queue));
     tokio::pin!(call);
-    let answer = tokio::select! {
-        answer = &mut call => answer,
+    let response = tokio::select! {
+        response = &mut call => response,
         fed = feeder => match fed.unwrap_or_else(|error| Err(SendError::Read(io::Error::other(error)))) {
             Ok(()) => tokio::time::timeout(INSTALL_TIMEOUT, call)
                 .await
@@ -122,10 +122,10 @@ async fn transfer(
             Err(failed) => return Err(failed),
         },
     };
-    Ok(answer.map_err(SendError::Call)?.into_inner().body)
+    Ok(response.map_err(SendError::Call)?.into_inner().body)
 }
 
-async fn feed(
+async fn send_parts(
     parts: mpsc::Sender<peer::InstallSnapshotRequest>,
     caller: peer::Caller,
     vote: Vote,
@@ -137,10 +137,10 @@ async fn feed(
         meta: encode_meta(snapshot.meta()).into(),
         manifest: snapshot.manifest().encode().into(),
     };
-    put(&parts, Part::Head(head)).await?;
+    send_part(&parts, Part::Head(head)).await?;
     for entry in &snapshot.manifest().files {
         let file = peer::SnapshotFile { name: entry.name.clone(), length: entry.length };
-        put(&parts, Part::File(file)).await?;
+        send_part(&parts, Part::File(file)).await?;
         let mut file = Arc::new(File::open(snapshot.path().join(&entry.name)).map_err(SendError::Read)?);
         loop {
             let read = tokio::task::spawn_blocking(move || read_chunk(file)).await;
@@ -150,11 +150,11 @@ async fn feed(
             if chunk.is_empty() {
                 break;
             }
-            put(&parts, Part::Chunk(chunk)).await?;
+            send_part(&parts, Part::Chunk(chunk)).await?;
             failpoint::hit("net.snapshot.mid_send");
         }
     }
-    put(&parts, Part::End(peer::SnapshotEnd {})).await?;
+    send_part(&parts, Part::End(peer::SnapshotEnd {})).await?;
     drop(parts);
     Ok(())
 }
@@ -165,7 +165,7 @@ fn read_chunk(file: Arc<File>) -> (Arc<File>, io::Result<Bytes>) {
     (file, read.map(|_| chunk.into()))
 }
 
-async fn put(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> Result<(), SendError> {
+async fn send_part(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> Result<(), SendError> {
     let request = peer::InstallSnapshotRequest { part: Some(part) };
     match tokio::time::timeout(CHUNK_TIMEOUT, parts.send(request)).await {
         Ok(Ok(())) => Ok(()),
@@ -179,7 +179,7 @@ async fn put(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> 
 /// # Errors
 /// Fails if the stream ends, times out or does not begin with a header.
 pub async fn receive_head(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<peer::SnapshotHead, Status> {
-    match next(parts).await? {
+    match next_part(parts).await? {
         Part::Head(head) => Ok(head),
         Part::File(_) | Part::Chunk(_) | Part::End(_) => {
             Err(Status::invalid_argument("the snapshot stream does not begin with a header"))
@@ -198,21 +198,21 @@ pub async fn receive(
     head: &peer::SnapshotHead,
     parts: &mut Streaming<peer::InstallSnapshotRequest>,
 ) -> Result<SnapshotDir, Status> {
-    let manifest = Manifest::decode(&head.manifest).map_err(bad)?;
-    let meta = decode_meta(&head.meta).map_err(bad)?;
+    let manifest = Manifest::decode(&head.manifest).map_err(invalid_argument_error)?;
+    let meta = decode_meta(&head.meta).map_err(invalid_argument_error)?;
     let path = shared.next_incoming();
-    tokio::fs::create_dir(&path).await.map_err(disk)?;
+    tokio::fs::create_dir(&path).await.map_err(storage_error)?;
     let snapshot = SnapshotDir::new(path.clone(), manifest.clone(), meta, true);
     let mut file: Option<SteadyFile> = None;
     loop {
-        match next(parts).await? {
+        match next_part(parts).await? {
             Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
-            Part::File(begun) => {
+            Part::File(file_header) => {
                 close(file.take()).await?;
-                if !manifest.files.iter().any(|entry| entry.name == begun.name && entry.length == begun.length) {
-                    return Err(Status::invalid_argument(format!("file `{}` is not in the manifest", begun.name)));
+                if !manifest.files.iter().any(|entry| entry.name == file_header.name && entry.length == file_header.length) {
+                    return Err(Status::invalid_argument(format!("file `{}` is not in the manifest", file_header.name)));
                 }
-                file = Some(create(path.join(&begun.name)).await?);
+                file = Some(create(path.join(&file_header.name)).await?);
             }
             Part::Chunk(chunk) => {
                 let open = file.take().ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
@@ -239,7 +239,7 @@ async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<S
     }
 }
 
-async fn next(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<Part, Status> {
+async fn next_part(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<Part, Status> {
     let message = tokio::time::timeout(CHUNK_TIMEOUT, parts.message()).await;
     let message = message.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))??;
     message.and_then(|request| request.part).ok_or_else(|| Status::aborted("the snapshot's stream ended early"))
@@ -261,13 +261,13 @@ async fn close(file: Option<SteadyFile>) -> Result<(), Status> {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(disk)
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(storage_error)
 }
 
-fn bad(error: io::Error) -> Status {
+fn invalid_argument_error(error: io::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn disk(error: io::Error) -> Status {
+fn storage_error(error: io::Error) -> Status {
     Status::unavailable(format!("the snapshot cannot be stored: {error}"))
 }

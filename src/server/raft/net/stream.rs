@@ -48,7 +48,7 @@ pub struct StallTimeout {
 }
 
 impl StallTimeout {
-    fn overdue(&self) -> Error {
+    fn timeout_error(&self) -> Error {
         self.count.inc();
         let text = format!("no acknowledgement within {} ms", self.after.as_millis());
         RPCError::Network(NetworkError::new(&AnyError::error(text)))
@@ -136,12 +136,12 @@ where
     let outstanding = Outstanding::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
-    let requests = merge_commits(after_first(input).await, is_busy).map(move |request| {
+    let requests = merge_commits(wait_for_first_item(input).await, is_busy).map(move |request| {
         sent.send(request.vote.leader_id.term);
         append_message(&clock, &request, caller.take())
     });
     let opened = tokio::time::timeout(stall.after, client.append(requests)).await;
-    let responses = opened.map_err(|_| stall.overdue())?.map_err(|status| refused(&status))?.into_inner();
+    let responses = opened.map_err(|_| stall.timeout_error())?.map_err(|status| refused(&status))?.into_inner();
     let state = Some(Acknowledgements { responses, outstanding, stall });
     Ok(stream::unfold(state, |state| async move {
         let mut acknowledgements = state?;
@@ -155,7 +155,7 @@ where
 
 /// Waits for the first item of `input`, then returns an equivalent stream. The input is fused, because openraft's
 /// stream may end before its first request and panics if it is polled after its end.
-async fn after_first<S: Stream + Unpin>(input: S) -> impl Stream<Item = S::Item> {
+async fn wait_for_first_item<S: Stream + Unpin>(input: S) -> impl Stream<Item = S::Item> {
     let mut input = input.fuse();
     let first = input.next().await;
     stream::iter(first).chain(input)
@@ -201,7 +201,7 @@ impl Acknowledgements {
                 Ok(Err(status)) => return Err(refused(&status)),
                 // Keep waiting if no request is overdue. There may have been none when the wait began.
                 Err(_) if self.outstanding.oldest().is_none_or(|at| at.elapsed() < self.stall.after) => {}
-                Err(_) => return Err(self.stall.overdue()),
+                Err(_) => return Err(self.stall.timeout_error()),
             }
         }
     }
@@ -218,9 +218,9 @@ impl Acknowledgements {
 pub fn refused(status: &Status) -> Error {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::Unimplemented | Code::DataLoss => {
-            RPCError::Unreachable(Unreachable::new(&AnyError::error(text(status))))
+            RPCError::Unreachable(Unreachable::new(&AnyError::error(describe_status(status))))
         }
-        _ => RPCError::Network(NetworkError::new(&AnyError::error(text(status)))),
+        _ => RPCError::Network(NetworkError::new(&AnyError::error(describe_status(status)))),
     }
 }
 
@@ -236,7 +236,7 @@ mod tests {
     use crate::raft::types::{Entry, EntryPayload, Member, Membership, StoredMembership, Vote, log_id};
 
     #[test]
-    fn an_answer_counts_for_its_own_request_and_for_no_later_one() {
+    fn acknowledgement_counts_only_for_its_own_request() {
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, Member::default())).collect();
         let members = StoredMembership::new(None, Membership::new(vec![[1, 2, 3].into()], nodes).unwrap());
         let answers = Arc::new(Answers::default());
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn followers_hear_of_a_commit_after_its_caller_and_of_entries_at_once() {
+    async fn commit_index_yields_to_the_caller_but_entries_do_not() {
         let input = stream::iter([request(1, &[]), request(1, &[2]), request(2, &[])]);
         let mut sent = Box::pin(merge_commits(input, || false));
         let answer = tokio::spawn(async {});
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_index_is_sent_with_the_next_entries_or_soon_alone() {
+    async fn commit_index_is_merged_with_next_entries_while_busy() {
         let sent = |is_busy: bool, count| async move {
             let input = [request(1, &[]), request(2, &[]), request(3, &[]), request(4, &[5]), request(5, &[])];
             let open = stream::iter(input).chain(stream::pending());
@@ -288,9 +288,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_that_ends_before_its_first_request_is_not_asked_again() {
+    async fn empty_stream_is_not_polled_after_its_end() {
         // Like openraft's stream, this one panics if it is polled after its end.
         let ended = Box::pin(stream::unfold((), |()| async { None::<((), ())> }));
-        assert!(after_first(ended).await.next().await.is_none());
+        assert!(wait_for_first_item(ended).await.next().await.is_none());
     }
 }

@@ -14,26 +14,26 @@ use super::{FirstReplica, NewClusterError};
 use crate::raft::net::channel::{Channels, Purpose};
 
 /// The timeout for probing a replica. One that takes longer is considered stopped.
-const ANSWER: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if a replica with data responds at any of these peer endpoints, or if a TLS problem makes it impossible to
 /// tell.
-pub(super) async fn check_none(
+pub(super) async fn ensure_none_running(
     replica: &FirstReplica,
     endpoints: impl IntoIterator<Item = &String>,
 ) -> Result<(), NewClusterError> {
     let channels = &Channels::new(replica.dialer.clone());
-    join_all(endpoints.into_iter().map(|endpoint| ask(channels, endpoint))).await.into_iter().collect()
+    join_all(endpoints.into_iter().map(|endpoint| ensure_not_running(channels, endpoint))).await.into_iter().collect()
 }
 
-async fn ask(channels: &Channels, endpoint: &str) -> Result<(), NewClusterError> {
+async fn ensure_not_running(channels: &Channels, endpoint: &str) -> Result<(), NewClusterError> {
     let Ok(mut client) = channels.client(endpoint, Purpose::Node) else { return Ok(()) };
     let call = client.identify(peer::IdentifyRequest::default());
-    let Ok(answer) = tokio::time::timeout(ANSWER, call).await else { return Ok(()) };
+    let Ok(response) = tokio::time::timeout(PROBE_TIMEOUT, call).await else { return Ok(()) };
     let endpoint = endpoint.to_owned();
-    match answer.map(Response::into_inner) {
-        Ok(answer) if answer.empty => Ok(()),
-        Ok(answer) => Err(NewClusterError::Alive { endpoint, cluster: answer.cluster_id }),
+    match response.map(Response::into_inner) {
+        Ok(response) if response.empty => Ok(()),
+        Ok(response) => Err(NewClusterError::Alive { endpoint, cluster: response.cluster_id }),
         Err(status) => misfit(&status).map_or(Ok(()), |why| Err(NewClusterError::Unknown { endpoint, why })),
     }
 }

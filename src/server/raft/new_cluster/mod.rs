@@ -137,14 +137,14 @@ impl FirstReplica {
     }
 
     /// Returns the final path of the replica's directory.
-    fn place(&self) -> PathBuf {
+    fn replica_dir(&self) -> PathBuf {
         self.data_dir.join(REPLICA_DIR)
     }
 
     /// Fails if writing `bytes` would leave less free space than the reserve.
-    fn check_room(&self, bytes: u64) -> Result<(), NewClusterError> {
-        let figures = rustix::fs::statvfs(&self.data_dir).map_err(io::Error::from)?;
-        let free = figures.f_bavail.saturating_mul(figures.f_frsize);
+    fn check_free_space(&self, bytes: u64) -> Result<(), NewClusterError> {
+        let stats = rustix::fs::statvfs(&self.data_dir).map_err(io::Error::from)?;
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
         let needed = bytes.saturating_add(self.disk_reserve_bytes);
         if free >= needed {
             return Ok(());
@@ -153,7 +153,7 @@ impl FirstReplica {
     }
 
     /// Starts building the replica's directory, with a new store id.
-    fn begin_folder(&self, origin: Origin) -> Result<UnfinishedFolder, DataDirError> {
+    fn begin_directory(&self, origin: Origin) -> Result<UnfinishedFolder, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
         UnfinishedFolder::begin(&self.data_dir, origin, identity)
     }
@@ -163,7 +163,7 @@ impl FirstReplica {
 struct Predecessor {
     // Declared first, so that the database is closed before its directory is deleted.
     database: Database,
-    folder: UnfinishedFolder,
+    directory: UnfinishedFolder,
     state: State,
     record: AppliedRecord,
     /// The last entry that the previous cluster is known to have had. `term` is its highest known term.
@@ -181,8 +181,8 @@ impl Predecessor {
     ) -> Result<(UnfinishedFolder, LockedFile, Successor), NewClusterError> {
         let cluster = uuid::Uuid::new_v4().to_string();
         let newest_ms = self.state.group().wall_ms;
-        let told = replica.lost.map(|lost| u64::try_from(lost.as_millis()).unwrap_or(u64::MAX));
-        let made_ms = told.map_or_else(wall_ms, |lost| newest_ms.saturating_add(lost));
+        let lost_ms = replica.lost.map(|lost| u64::try_from(lost.as_millis()).unwrap_or(u64::MAX));
+        let made_ms = lost_ms.map_or_else(wall_ms, |lost| newest_ms.saturating_add(lost));
         let new = NewCluster {
             id: ClusterId::from(cluster.as_str()),
             replica: remuda_registry::ReplicaId(replica.id),
@@ -193,18 +193,18 @@ impl Predecessor {
         remuda_registry::renew(&mut self.state, &new)?;
         let last = log_id(self.state.group().term, self.state.revision().0);
         let (peer, client) = (replica.peer.clone(), replica.client.clone());
-        let member = Member { peer, client, store_id: self.folder.identity().store };
+        let member = Member { peer, client, store_id: self.directory.identity().store };
         let membership = Membership::new(vec![[replica.id].into()], BTreeMap::from([(replica.id, member)]));
         let membership = membership.expect("its only voter is a member");
         self.record.last_applied = Some(last);
         self.record.membership = StoredMembership::new(Some(last), membership);
         write_rows(&self.database, &mut self.state, &mut self.record)?;
-        let mut log = LogStore::open(&self.folder.log(), &LogOptions::default())?;
+        let mut log = LogStore::open(&self.directory.log(), &LogOptions::default())?;
         // The vote marks the replica as non-empty. The replica elects itself in the following term.
         log.save_vote(&Vote::new(self.state.group().term, replica.id)).await?;
         drop(log);
-        self.folder.complete(self.database)?;
-        Ok((self.folder, self.lock, Successor { cluster, newest_ms, made_ms }))
+        self.directory.complete(self.database)?;
+        Ok((self.directory, self.lock, Successor { cluster, newest_ms, made_ms }))
     }
 }
 

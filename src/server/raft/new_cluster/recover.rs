@@ -41,7 +41,7 @@ pub struct SurvivorSummary {
 
 /// A stopped replica whose data has been loaded. Its data is not replaced until [`Survivor::recover`] is called.
 pub struct Survivor {
-    before: Predecessor,
+    predecessor: Predecessor,
     summary: SurvivorSummary,
 }
 
@@ -51,21 +51,21 @@ impl Survivor {
     /// # Errors
     /// See [`NewClusterError`].
     pub async fn open(replica: &FirstReplica) -> Result<Survivor, NewClusterError> {
-        let (lock, place) = (replica.lock()?, replica.place());
-        if !place.exists() {
+        let (lock, replica_dir) = (replica.lock()?, replica.replica_dir());
+        if !replica_dir.exists() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
         let aside = replica.data_dir.join(BEFORE_RECOVER);
         if aside.exists() {
             return Err(NewClusterError::Recovered(aside));
         }
-        let mut log = LogStore::open(&place.join("log"), &LogOptions::default())?;
-        replica.check_room(0)?;
-        let folder = replica.begin_folder(Origin::Survivor)?;
+        let mut log = LogStore::open(&replica_dir.join("log"), &LogOptions::default())?;
+        replica.check_free_space(0)?;
+        let directory = replica.begin_directory(Origin::Survivor)?;
         // Work on a copy, so that the old directory is preserved.
-        install::link(&newest_state(&Folder::new(place.join("state")))?, &folder.database())?;
-        sync_files(&folder.database())?;
-        let database = Database::open(&folder.database(), false)?;
+        install::link(&newest_state(&Folder::new(replica_dir.join("state")))?, &directory.database())?;
+        sync_files(&directory.database())?;
+        let database = Database::open(&directory.database(), false)?;
         let (mut state, mut record) = database.load()?;
         apply_log(&mut log, &database, &mut state, &mut record).await?;
         let last = log.get_log_state().await?.last_log_id.max(record.last_applied);
@@ -82,7 +82,7 @@ impl Survivor {
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
-        Ok(Survivor { before: Predecessor { directory: folder, database, state, record, last, term, lock }, summary })
+        Ok(Survivor { predecessor: Predecessor { directory: directory, database, state, record, last, term, lock }, summary })
     }
 
     /// Returns a summary of the replica's data.
@@ -95,10 +95,10 @@ impl Survivor {
     /// # Errors
     /// See [`NewClusterError`]. Nothing is changed on failure, unless the file system fails in the last step.
     pub async fn recover(self, replica: &FirstReplica) -> Result<Successor, NewClusterError> {
-        alive::check_none(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
+        alive::ensure_none_running(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
             .await?;
-        let (folder, _lock, successor) = self.before.renew(replica).await?;
-        folder.take_place()?;
+        let (directory, _lock, successor) = self.predecessor.renew(replica).await?;
+        directory.take_place()?;
         Ok(successor)
     }
 }
@@ -110,12 +110,12 @@ fn voters(record: &AppliedRecord) -> Vec<(u64, String)> {
 
 /// Returns the directory with the newest state: the current database, or a snapshot that was being installed to replace
 /// it.
-fn newest_state(folder: &Folder) -> io::Result<PathBuf> {
-    let current = folder.current()?.ok_or_else(|| invalid("the state directory has no current database"))?;
-    let mut found = folder.snapshots()?;
-    found.push(folder.database(current));
-    let stands_at = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));
-    let newest = found.into_iter().filter_map(stands_at).max_by_key(|(last, _)| last.map(|last| last.index));
+fn newest_state(directory: &Folder) -> io::Result<PathBuf> {
+    let current = directory.current()?.ok_or_else(|| invalid("the state directory has no current database"))?;
+    let mut found = directory.snapshots()?;
+    found.push(directory.database(current));
+    let with_last_log_id = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));
+    let newest = found.into_iter().filter_map(with_last_log_id).max_by_key(|(last, _)| last.map(|last| last.index));
     newest.map(|(_, path)| path).ok_or_else(|| invalid("neither the state database nor a snapshot can be read"))
 }
 

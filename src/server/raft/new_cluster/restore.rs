@@ -39,8 +39,8 @@ pub struct BackupSummary {
 ///
 /// # Errors
 /// Returns `InvalidData` if the backup could not be restored, or any file system error.
-pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSummary> {
-    let (_, state, record) = unpack(backup, folder)?;
+pub fn examine(backup: Archive<impl Read>, directory: &Path) -> io::Result<BackupSummary> {
+    let (_, state, record) = unpack(backup, directory)?;
     Ok(BackupSummary {
         cluster: cluster_of(&state),
         revision: record.revision(),
@@ -57,15 +57,15 @@ pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSu
 /// See [`NewClusterError`]. Nothing is changed on failure.
 pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Result<Successor, NewClusterError> {
     let lock = replica.lock()?;
-    if replica.place().exists() {
-        return Err(NewClusterError::Occupied(replica.place().display().to_string()));
+    if replica.replica_dir().exists() {
+        return Err(NewClusterError::Occupied(replica.replica_dir().display().to_string()));
     }
-    replica.check_room(backup.length())?;
+    replica.check_free_space(backup.length())?;
     // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
     // empty.
-    let folder = replica.begin_folder(Origin::Backup)?;
-    alive::check_none(replica, &replica.listed).await?;
-    let path = folder.database();
+    let directory = replica.begin_directory(Origin::Backup)?;
+    alive::ensure_none_running(replica, &replica.listed).await?;
+    let path = directory.database();
     fs::create_dir(&path)?;
     let (database, state, record) = unpack(backup, &path).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => NewClusterError::Backup(error),
@@ -74,24 +74,24 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     // Skip this check if the settings list only this replica. That is a practice restore, which may run alongside the
     // original cluster.
     if replica.listed.len() > 1 {
-        alive::check_none(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
+        alive::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
-    let before = Predecessor { directory: folder, database, state, record, last, term, lock };
-    let (folder, _lock, successor) = before.renew(replica).await?;
-    folder.move_into_place()?;
+    let predecessor = Predecessor { directory: directory, database, state, record, last, term, lock };
+    let (directory, _lock, successor) = predecessor.renew(replica).await?;
+    directory.move_into_place()?;
     Ok(successor)
 }
 
 /// Unpacks a backup into `directory` and loads its state.
-fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, State, AppliedRecord)> {
-    let manifest = backup.unpack(Some(folder))?;
+fn unpack(backup: Archive<impl Read>, directory: &Path) -> io::Result<(Database, State, AppliedRecord)> {
+    let manifest = backup.unpack(Some(directory))?;
     // Sync before opening the database, because an open database may delete files at any time.
-    sync_files(folder)?;
-    let database = Database::open(folder, false).map_err(|error| {
+    sync_files(directory)?;
+    let database = Database::open(directory, false).map_err(|error| {
         // RocksDB reports a full disk only in the message text. The backup itself may be fine.
         if error.to_string().contains("No space left on device") {
-            let text = format!("{} has no room for the state of the backup", folder.display());
+            let text = format!("{} has no room for the state of the backup", directory.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
         }
         invalid(format!("the backup cannot be opened: {error}"))
