@@ -82,7 +82,7 @@ impl Survivor {
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
-        Ok(Survivor { predecessor: Predecessor { directory: directory, database, state, record, last, term, lock }, summary })
+        Ok(Survivor { predecessor: Predecessor { directory, database, state, record, last, term, lock }, summary })
     }
 
     /// Returns a summary of the replica's data.

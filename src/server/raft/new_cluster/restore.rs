@@ -77,7 +77,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         alive::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
-    let predecessor = Predecessor { directory: directory, database, state, record, last, term, lock };
+    let predecessor = Predecessor { directory, database, state, record, last, term, lock };
     let (directory, _lock, successor) = predecessor.renew(replica).await?;
     directory.move_into_place()?;
     Ok(successor)
