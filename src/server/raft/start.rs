@@ -1,14 +1,12 @@
-//! Starts a node: folder, peer port, its role in the cluster, Raft.
+//! Starts a Raft node: locks the data directory, opens the peer port, determines the replica's role and runs Raft.
 //!
 //! ```text
-//!   take the folder ── serve Identify ── open log and state, find its role (`role`) ── build Raft ── serve all ── run
+//!   lock the directory ── serve Identify ── open log and state, find the role (`role`) ── build Raft ── serve all ── run
 //! ```
 //!
-//! Invariants
-//! * Nothing but `Identify` is answered before Raft is built, and Raft is not built before this replica knows that it
-//!   may be.
-//!
-//! Never here: clients' ports.
+//! # Invariants
+//! * Only `Identify` is served before Raft is built, and Raft is built only once this replica knows that it may take
+//!   part.
 
 use std::io;
 use std::net::SocketAddr;
@@ -52,64 +50,64 @@ use super::wall_clocks::WallClocks;
 use super::{driver, failover, read};
 use crate::failpoint;
 
-/// Time between two pings on a silent connection, which is dropped if it is dead.
+/// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
 const PING_EVERY: Duration = Duration::from_secs(30);
 
-/// What the node calls.
+/// The callbacks through which the node informs the rest of the server.
 #[derive(Clone)]
 pub struct Hooks {
-    /// Gets applied entries.
+    /// Receives each applied entry.
     pub sink: Arc<dyn Sink>,
-    /// Gets what followers relay.
+    /// Receives the heartbeats and waiting calls that followers relay.
     pub relay: Arc<dyn RelaySink>,
-    /// Shows what the start waits for.
+    /// Receives a description of what the startup is currently waiting for.
     pub progress: watch::Sender<String>,
 }
 
-/// Why a replica did not start.
+/// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The log does not open.
+    /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] super::log::OpenError),
-    /// The state does not open.
+    /// The state database cannot be opened.
     #[error("cannot open the state database: {0}")]
     State(io::Error),
-    /// The peer port cannot be used.
+    /// The replica cannot listen on its peer port.
     #[error("cannot listen on {address} (listen.peer): {error}")]
     Listen {
-        /// Which.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
-    /// Another process has the same data.
+    /// Another process is running with a copy of this replica's data.
     #[error(
         "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data folders is a \
          copy of the other, and both would vote"
     )]
     Duplicated {
-        /// This replica.
+        /// This replica's id.
         replica: ReplicaId,
-        /// Where the other process is.
+        /// The peer endpoint of the other process.
         endpoint: String,
     },
-    /// The cluster went on without this replica.
+    /// This replica has been removed from the cluster.
     #[error("REPLICA_REMOVED: {0}. At its next start it sets its data aside, and waits until it is added")]
     Removed(String),
-    /// The settings do not fit together.
+    /// The Raft settings are inconsistent.
     #[error("settings: {0}")]
     Settings(String),
-    /// openraft does not start.
+    /// openraft failed to start.
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
 impl StartError {
-    /// Whether what the replica has stored is damaged.
+    /// Returns `true` if the replica's stored data is damaged.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Folder(error) => matches!(error, DataDirError::Damaged(_)),
@@ -121,12 +119,14 @@ impl StartError {
 }
 
 impl Node {
-    /// Starts a replica and returns once it is a member of a cluster that exists. Waits for its peers as long as it
-    /// takes; dropping the future ends the start. `marks` gets this replica's digests. `start_guards` is called before
-    /// Raft runs, since the start writes to the log and applies entries.
+    /// Starts a replica and returns once it is a member of a bootstrapped cluster. It waits for its peers indefinitely,
+    /// and dropping the future cancels the start.
+    ///
+    /// `marks` receives this replica's state digests. `start_guards` is called before Raft runs, because the startup
+    /// itself writes to the log and applies entries.
     ///
     /// # Errors
-    /// [`StartError`]. The process should then end.
+    /// Returns [`StartError`], after which the process should exit.
     pub async fn start(
         settings: NodeSettings,
         hooks: Hooks,
@@ -186,7 +186,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Reads the members, whose calls this replica answers, from the log: the state on disk may be older.
+    /// Loads the members whose calls this replica accepts. They are read from the log, because the state on disk may be
+    /// older.
     async fn learn_members(&self) -> Result<(), StartError> {
         let effective = self.raft().with_raft_state(|state| state.membership_state.effective().membership().clone());
         let effective = effective.await.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -194,13 +195,13 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the bootstrap command is applied here.
+    /// Waits until this replica has applied the bootstrap command.
     async fn await_cluster(&self, progress: &watch::Sender<String>) -> Result<(), StartError> {
         progress.send_replace("waiting for the cluster's first entries".to_owned());
         let mut applied = self.applied();
         while self.read_blocking(|state| state.cluster().is_none()) {
             tokio::select! {
-                // The sender lives as long as the node, which is held here.
+                // This cannot fail, because the sender lives as long as the node.
                 _ = applied.changed() => {}
                 reason = self.stopped() => return Err(match reason {
                     StopReason::Removed(reason) => StartError::Removed(reason),
@@ -213,7 +214,7 @@ impl Node {
     }
 }
 
-/// Ends the peer port when a start fails or is dropped.
+/// A guard that shuts down the peer service if the start fails or is cancelled.
 struct Server {
     stop: Option<mpsc::Sender<()>>,
 }
@@ -227,7 +228,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(stop) = &self.stop {
-            // It may have ended by itself.
+            // The server may already have exited.
             let _ = stop.try_send(());
         }
     }
@@ -339,7 +340,7 @@ pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, m
         .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), async move {
             stopping.recv().await;
         });
-    // Raft has stopped by then, and every append stream with it, so connections end quickly.
+    // Raft and its append streams have stopped before the shutdown signal, so the connections close quickly.
     if let Err(error) = server.await {
         tracing::error!(%error, "the peer port failed");
     }

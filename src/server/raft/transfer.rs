@@ -1,6 +1,5 @@
-//! Transfers leadership: on request, before a planned stop, and before a broken leader ends.
-//!
-//! Never here: deciding when.
+//! Transfers leadership and shuts the node down. Leadership is transferred on request, before a planned stop, and
+//! before a failing leader exits.
 
 use std::io;
 use std::sync::Arc;
@@ -16,22 +15,23 @@ use super::view::{StopReason, TransferError};
 mod limits {
     use std::time::Duration;
 
-    /// A transfer fails without an acknowledgement of a quorum for this long on top of the lease: an election would
-    /// have been noticed by then.
+    /// A transfer fails if no quorum has acknowledged the leader for this long beyond its lease. A successful election
+    /// would have been noticed by then.
     pub(super) const SILENCE: Duration = Duration::from_millis(600);
-    /// For streams of entries to end: their requests on the way are answered at the pace of the disk.
+    /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
     pub(super) const STREAMS: Duration = Duration::from_millis(500);
-    /// For the replica that is to lead to answer: a busy one misses a heartbeat or two.
+    /// How long to wait for the chosen successor to respond. A busy replica may miss a heartbeat or two.
     pub(super) const ANSWER: Duration = Duration::from_secs(1);
-    /// Between two checks of the quorum: short beside `SILENCE`.
+    /// The polling interval while waiting for the successor or checking the quorum.
     pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
 }
 
 impl Node {
-    /// Hands leadership over, to the voter that is nearest where none is named, and waits until another leads.
+    /// Transfers leadership to `wanted`, or else to the most up-to-date voter, and returns the new leader once it has
+    /// taken over.
     ///
     /// # Errors
-    /// [`TransferError`].
+    /// See [`TransferError`].
     pub async fn transfer_leader(
         &self,
         wanted: Option<ReplicaId>,
@@ -41,7 +41,7 @@ impl Node {
         let leader = self.election().ok_or(TransferError::NotLeader)?;
         let to = self.successor(wanted.map(|id| id.0))?;
         if to == me {
-            // As after a hand-over whose answer was lost.
+            // This can happen when a transfer is retried after its response was lost.
             return Ok(ReplicaId(me));
         }
         if wanted.is_some() {
@@ -64,7 +64,7 @@ impl Node {
         }
     }
 
-    /// Fails where the replica that is to lead does not answer. Writes would wait for it, and then for an election.
+    /// Fails if the chosen successor does not respond. Transferring to it anyway would stall writes until an election.
     async fn await_successor(&self, replica: u64) -> Result<(), TransferError> {
         let until = Instant::now() + limits::ANSWER;
         while !self.answers(replica) {
@@ -73,17 +73,17 @@ impl Node {
             }
             tokio::time::sleep(limits::CHECK_EVERY).await;
         }
-        // It may have stopped since its last acknowledgement.
+        // Ask the replica directly, because it may have stopped since its last acknowledgement.
         self.status_of(replica).await.map(drop).map_err(|_| TransferError::Silent(replica))
     }
 
-    /// Whether a follower has answered this leader within its lease.
+    /// Returns `true` if the follower has responded to this leader within the lease.
     fn answers(&self, replica: u64) -> bool {
         self.heard_ago(ReplicaId(replica)).is_some_and(|age| age < self.clock().lease())
     }
 
-    /// Waits until no quorum has acknowledged this leader for [`limits::SILENCE`]: then no replica can take over, as
-    /// when all are stopped at once.
+    /// Waits until this leader has had no quorum for [`limits::QUORUM_LOSS_TIMEOUT`]. No replica can take over in that
+    /// case, as when all are stopped at once.
     async fn quorum_lost(&self) {
         let mut last = Instant::now();
         while last.elapsed() < limits::SILENCE {
@@ -94,7 +94,8 @@ impl Node {
         }
     }
 
-    /// The voter to hand over to: the one asked for, which may lead already, else the nearest.
+    /// Chooses the voter to transfer to: `wanted`, which may already be the leader, or else the most up-to-date other
+    /// voter.
     fn successor(&self, wanted: Option<u64>) -> Result<u64, TransferError> {
         let me = self.inner.parties.identity().replica;
         let (voters, replication) = {
@@ -112,18 +113,19 @@ impl Node {
         nearest(others).ok_or(TransferError::Alone)
     }
 
-    /// Stops Raft and the peer port, and makes the state durable: the process may end without closing its database.
+    /// Stops Raft and the peer service and flushes the state, so that the process can exit without closing its
+    /// database.
     pub async fn shutdown(&self) {
         self.stop(StopReason::Asked);
-        // That ends the streams of entries and refuses further calls. openraft would log one that comes after its end
-        // as a failure.
+        // Stopping ends the append streams and rejects new calls. Wait for the calls in flight, because openraft logs a
+        // failure for any call that arrives after its shutdown.
         self.inner.peer_calls.close();
         let _ = tokio::time::timeout(limits::STREAMS, self.inner.peer_calls.wait()).await;
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
         self.inner.slot.write().take();
-        // The server may have ended by itself.
+        // The server may already have exited.
         let _ = self.inner.stop_serving.send(()).await;
         let shared = Arc::clone(self.shared());
         let saved = tokio::task::spawn_blocking(move || shared.save()).await;
@@ -132,7 +134,7 @@ impl Node {
         }
     }
 
-    /// Transfers leadership if this replica leads, so that clients meet no election.
+    /// Transfers leadership if this replica is the leader, so that clients do not have to wait for an election.
     pub async fn step_down(&self, patience: Duration) {
         match self.transfer_leader(None, Instant::now() + patience).await {
             Ok(to) => tracing::info!(to = to.0, "handed leadership to another replica"),
@@ -142,7 +144,8 @@ impl Node {
     }
 }
 
-/// Of those that answer the one that has most of the log. In a calm cluster one that has just died has all of it, too.
+/// Returns the voter with the longest log, preferring those that respond. In an idle cluster, a replica that has just
+/// died has the whole log too.
 fn nearest(others: impl Iterator<Item = (bool, Option<LogId>, u64)>) -> Option<u64> {
     others.max().map(|(.., id)| id)
 }

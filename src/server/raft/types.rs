@@ -1,16 +1,15 @@
-//! The names under which the rest of the server speaks to openraft.
+//! The types that this server uses with openraft.
 //!
-//! An upgrade of openraft is meant to end in this file and its neighbours: nothing outside `raft/` names the crate. A log
-//! entry carries a [`Payload`], the already encoded bytes of one registry frame: it is encoded once at the edge, stored and
-//! replicated verbatim, and decoded once at apply. The state machine answers with an [`Answer`], one result per command of
-//! the frame.
+//! No code outside `raft/` refers to openraft, so an upgrade should only affect this module and its siblings. A log
+//! entry carries a [`Payload`], which is one encoded registry frame. It is encoded once when proposed, stored and
+//! replicated verbatim, and decoded once when applied. The state machine returns an [`Answer`], with one result per
+//! command in the frame.
 //!
-//! Invariants
-//! * A leader id is a term (`leader_id_std`): one leader per term, so (term, index) names an entry for ever.
-//! * The serde derives here exist because openraft asks for them. They are no format: what goes to disk is encoded by
-//!   `raft::log`, what goes to a peer by `raft::net`.
-//!
-//! Never here: behaviour, byte formats, configuration.
+//! # Invariants
+//! * A leader id is just a term (`leader_id_std`). There is one leader per term, so a term and an index identify an
+//!   entry forever.
+//! * The serde derives exist only because openraft requires them, and define no format. `raft::log` encodes data for
+//!   the disk, and `raft::net` for peers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +19,7 @@ use remuda_registry::{Outcome, Refusal, Revision};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// The one configuration of openraft in this server.
+    /// The openraft type configuration for this server.
     pub TypeConfig:
         D = Payload,
         R = Answer,
@@ -30,36 +29,36 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// A replica's number in its cluster; never given to another store. That of a founder is in the settings.
+/// A replica's id within its cluster. It is never reused for another store. A founder's id comes from the settings.
 pub type ReplicaId = u64;
-/// A replica that joins later gets the index of an entry as its number, and this above it: so it is unique, and
-/// differs from the small numbers that people give to founders.
+/// The base for the ids of replicas that join later. Such an id is this base plus the index of a log entry, which makes
+/// it unique and distinct from the small ids that operators give to founders.
 pub const ASSIGNED_FROM: ReplicaId = 1_000;
-/// A log entry: log id and blank, membership or [`Payload`].
+/// A log entry, consisting of a log id and an [`EntryPayload`].
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// What an entry carries.
+/// The content of a log entry: blank, a membership or a [`Payload`].
 pub type EntryPayload = openraft::EntryPayload<Payload, ReplicaId, Member>;
-/// (term, index) of an entry.
+/// The term and index that identify a log entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// The part of a [`LogId`] beside its index: the term.
+/// The leader part of a [`LogId`], which is just the term.
 pub type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<TypeConfig>;
-/// The term and candidate that this replica has promised itself to.
+/// The term and the candidate that this replica has voted for.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
-/// Who votes and who learns, with their [`Member`] rows.
+/// The voters and learners of the cluster, with their [`Member`] records.
 pub type Membership = openraft::Membership<ReplicaId, Member>;
 /// A membership and the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What a snapshot claims to hold.
+/// The metadata of a snapshot: its last log id and its membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// Called once the entries of an append are on disk.
 pub type IoFlushed = openraft::storage::IOFlushed<TypeConfig>;
 
-/// The log id of an entry of `term` at `index`.
+/// Creates the log id for the entry of `term` at `index`.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
 
-/// The term in which the entry with this log id was proposed.
+/// Returns the term in which the entry with this log id was proposed.
 pub fn term_of(log_id: &LogId) -> u64 {
     log_id.leader_id.term
 }
@@ -69,7 +68,7 @@ pub fn term_of(log_id: &LogId) -> u64 {
 pub struct Payload(pub Bytes);
 
 impl Payload {
-    /// The frame's bytes.
+    /// Returns the encoded frame.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
@@ -99,7 +98,7 @@ impl fmt::Debug for Payload {
     }
 }
 
-/// What apply made of one entry: a result for each command of its frame, in the frame's order.
+/// The outcome of applying one entry, with a result for each command in its frame, in order.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
     /// Index of the entry.
@@ -108,14 +107,14 @@ pub struct Answer {
     pub term: u64,
     /// One result per command; empty for blank and membership entries.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// Commands, by position, that were answered as before: the revision of the first answer.
+    /// For each retried command, keyed by its position, the revision at which its result was first produced.
     pub repeated: BTreeMap<u32, Revision>,
 }
 
-/// A data folder's random name, made with the folder and never again.
+/// A random id that is generated when a data directory is created and is never reused.
 ///
-/// The membership fixes every member's store: a replica that comes back with another one has lost its data, and joins
-/// under another number.
+/// The membership records every member's store id. A replica that comes back with a different one has lost its data,
+/// and joins under a new replica id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StoreId(pub u128);
 
@@ -125,7 +124,7 @@ impl fmt::Display for StoreId {
     }
 }
 
-/// A text that is not a store id.
+/// The error returned when a string is not a valid store id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a store id is 32 hexadecimal digits, not `{0}`")]
 pub struct StoreIdError(String);
@@ -140,23 +139,23 @@ impl std::str::FromStr for StoreId {
     }
 }
 
-/// Which replica, on which store; written into every part of a data folder when it is made.
+/// A replica id and a store id. The identity is written into every part of a data directory when it is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The replica's number; 0 while it has none.
+    /// The replica's id, or 0 until it has been assigned one.
     pub replica: ReplicaId,
-    /// The data folder's random name.
+    /// The random id of the data directory.
     pub store: StoreId,
 }
 
-/// One replica as the membership knows it.
+/// The record of one replica in the membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where other replicas reach it, `host:port`.
+    /// The `host:port` at which other replicas reach this member.
     pub peer: String,
-    /// Where clients reach it, `host:port`; what leader hints name.
+    /// The `host:port` at which clients reach this member. Leader hints contain this address.
     pub client: String,
-    /// The store it was admitted with.
+    /// The store id with which this member was admitted.
     pub store_id: StoreId,
 }
 

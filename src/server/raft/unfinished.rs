@@ -1,4 +1,4 @@
-//! A replica's folder while it is being made: beside its place, and then moved there whole.
+//! Builds a replica's directory under a temporary name, and moves it into place once it is complete.
 //!
 //! ```text
 //!   replica.making/         an empty replica      ┐  log/ · state/ · and last the file `store`
@@ -6,20 +6,18 @@
 //!   replica.recovering/     from a replica        ┘
 //! ```
 //!
-//! The name says what a killed maker was about:
+//! If the process is killed, the temporary name tells the next start what was in progress:
 //!
-//! | left | the next start |
+//! | directories found | the next start |
 //! |---|---|
-//! | `replica` and any other | goes on with `replica`, and removes the other |
-//! | `replica.restoring` | refuses: an empty replica in its place might form another cluster with others that are empty |
-//! | `replica.recovering`, complete, and the old folder set aside | puts it into its place |
-//! | any other | makes an empty replica |
+//! | `replica` and any other | uses `replica` and deletes the other |
+//! | `replica.restoring` | fails, because an empty replica might form a second cluster with other empty replicas |
+//! | a complete `replica.recovering`, with the old directory moved aside | moves it into place |
+//! | any other | creates an empty replica |
 //!
-//! Invariants
-//! * Only its maker puts a folder into its place. The exception is a recovery that was killed after it had set the old folder
-//!   aside: the next start ends it.
-//!
-//! Never here: what the state holds.
+//! # Invariants
+//! * A directory is moved into place only by the process that built it. The exception is a recovery that was killed
+//!   after moving the old directory aside, which the next start completes.
 
 use std::fs;
 use std::io;
@@ -32,26 +30,26 @@ use super::state::folder::{Folder, sync_folder, write_atomically};
 use super::types::Identity;
 use crate::failpoint;
 
-/// The folder's place in the data folder.
+/// The name of the replica's directory within the data directory.
 pub(super) const REPLICA_DIR: &str = "replica";
-/// Where a recovery leaves the folder that it went on from.
+/// The name under which a recovery keeps the replica's previous directory.
 pub(super) const BEFORE_RECOVER: &str = "replica.before-recover";
 
-/// What a folder is made from.
+/// The source from which a replica's directory is built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// It is that of an empty replica.
+    /// The directory is for a new, empty replica.
     Nothing,
-    /// A backup.
+    /// The directory is restored from a backup.
     Backup,
-    /// What a replica has, whose folder has the place.
+    /// The directory is recovered from the replica's existing data.
     Survivor,
 }
 
 impl Origin {
     const ALL: [Origin; 3] = [Origin::Nothing, Origin::Backup, Origin::Survivor];
 
-    /// Where such a folder is made.
+    /// Returns the temporary path at which a directory of this origin is built.
     pub(super) fn path(self, root: &Path) -> PathBuf {
         root.join(match self {
             Origin::Nothing => "replica.making",
@@ -61,17 +59,17 @@ impl Origin {
     }
 }
 
-/// A replica's folder that is not in its place yet. It is removed unless it gets there.
+/// A replica's directory that is still being built. It is deleted on drop unless it has been moved into place.
 #[derive(Debug)]
 pub(super) struct UnfinishedFolder {
-    /// The data folder.
+    /// The data directory that contains the unfinished directory.
     root: PathBuf,
     path: PathBuf,
     identity: Identity,
 }
 
 impl UnfinishedFolder {
-    /// Begins a folder, with an empty log. What an earlier try has left is removed.
+    /// Starts a new directory with an empty log, after deleting the leftovers of any earlier attempt.
     pub(super) fn begin(root: &Path, origin: Origin, identity: Identity) -> Result<Self, DataDirError> {
         sync_names(root).map_err(io_error("sync the folders around the data folder"))?;
         remove_unfinished(root).map_err(io_error("remove an unfinished data folder"))?;
@@ -82,17 +80,17 @@ impl UnfinishedFolder {
         Ok(folder)
     }
 
-    /// Whose folder it will be.
+    /// Returns the identity of the replica that will own the directory.
     pub(super) fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Where the log is.
+    /// Returns the directory of the Raft log.
     pub(super) fn log(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// Where the state's database belongs.
+    /// Returns the path at which the state database belongs.
     pub(super) fn database(&self) -> PathBuf {
         self.state().database(1)
     }
@@ -101,7 +99,7 @@ impl UnfinishedFolder {
         Folder::new(self.path.join("state"))
     }
 
-    /// Closes the database, and writes what says whose folder this is.
+    /// Closes the database and writes the replica's identity, which completes the directory.
     pub(super) fn complete(&self, database: Database) -> Result<(), DataDirError> {
         database.set_identity(&self.identity).map_err(io_error("make the state"))?;
         drop(database);
@@ -114,26 +112,27 @@ impl UnfinishedFolder {
         Ok(())
     }
 
-    /// Moves the folder, which is complete, to its place.
+    /// Moves the completed directory to its final name.
     pub(super) fn move_into_place(&self) -> Result<(), DataDirError> {
         put_into_place(&self.root, &self.path).map_err(io_error("move the data folder into place"))?;
-        // The settings may name it relative to where the process was started.
+        // Log an absolute path, because the settings may give one that is relative to the working directory.
         let folder = self.root.canonicalize().unwrap_or_else(|_| self.root.clone());
         let (folder, replica, store) = (folder.display(), self.identity.replica, self.identity.store);
         tracing::info!(%folder, replica, %store, "created a data folder");
         Ok(())
     }
 
-    /// The same where another folder has the place, which is set aside.
+    /// Moves the existing replica directory aside, and this directory into its place.
     ///
     /// # Errors
-    /// Any of the file system. The old folder is in its place again then, or the next start puts this one there.
+    /// Returns any file system error. Either the old directory has been moved back, or the next start moves this one
+    /// into place.
     pub(super) fn take_place(self) -> Result<(), DataDirError> {
         let (place, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
         fs::rename(&place, &aside).map_err(io_error("set the data folder aside"))?;
         let moved = self.move_into_place();
         if moved.is_err() && self.path.exists() && fs::rename(&aside, &place).is_err() {
-            // Neither has the place. It must not be removed.
+            // Neither directory is in place, so keep this one for the next start.
             std::mem::forget(self);
         }
         moved
@@ -150,12 +149,12 @@ impl Drop for UnfinishedFolder {
     }
 }
 
-/// Syncs the folders above `root`. Otherwise a power cut could remove the new folder with everything acknowledged by
-/// then, and the next start would create an empty one.
+/// Syncs the ancestors of `root`. Otherwise a power failure could lose the new directory with everything acknowledged
+/// so far, and the next start would create an empty one.
 fn sync_names(root: &Path) -> io::Result<()> {
     for folder in root.canonicalize()?.ancestors().skip(1) {
         match sync_folder(folder) {
-            // A folder that this process may not open existed before, so its name is durable.
+            // A directory that this process cannot open was not created by it, so it is already durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             done => done?,
         }
@@ -163,13 +162,13 @@ fn sync_names(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes what killed makers have left.
+/// Deletes the unfinished directories left by interrupted attempts.
 pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
     let mut left = Origin::ALL.iter().map(|origin| origin.path(root)).filter(|path| path.exists());
     left.try_for_each(fs::remove_dir_all)
 }
 
-/// Ends a recovery that was killed after it had set the old folder aside, and before the new one was in its place.
+/// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
 pub(super) fn end_recovery(root: &Path) -> io::Result<()> {
     let (between, made) =
         (!root.join(REPLICA_DIR).exists() && root.join(BEFORE_RECOVER).exists(), Origin::Survivor.path(root));

@@ -1,9 +1,8 @@
-//! Feature levels of the members: which each of them knows, and at which one a new cluster begins.
+//! Finds out which feature levels the members support, and chooses the level of a new cluster.
 //!
-//! A build knows every level up to its own highest. Replicas of another release must apply the log in the same way, so the
-//! state's level is raised only when all members know the next one: in a new cluster at once, after an upgrade by command.
-//!
-//! Never here: what a level changes (the registry).
+//! A build supports every level up to its highest. Replicas of different releases must apply the log identically, so
+//! the state's level is raised only when all members support the new one. That happens immediately in a new cluster,
+//! and by an operator's command after an upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,16 +19,17 @@ use super::node::Node;
 mod limits {
     use std::time::Duration;
 
-    /// A member that has not answered by then is down: one that starts again, as in an upgrade, takes a second.
+    /// How long to keep asking a member before it is considered down. A member that is restarting for an upgrade needs
+    /// about a second.
     pub(super) const SILENT: Duration = Duration::from_secs(5);
-    /// Between two questions to the same member.
+    /// The delay between two requests to the same member.
     pub(super) const PAUSE: Duration = Duration::from_millis(100);
-    /// For the answer to one of them.
+    /// The timeout for a single request.
     pub(super) const ANSWER: Duration = Duration::from_secs(1);
 }
 
 impl Node {
-    /// The highest feature level that each member's build knows, or why the member does not answer.
+    /// Returns the highest feature level that each member supports, or the reason why the member could not be asked.
     pub async fn known_levels(&self) -> BTreeMap<ReplicaId, Result<u32, String>> {
         let until = Instant::now() + limits::SILENT;
         let members = self.parties().admitted().into_iter();
@@ -37,7 +37,7 @@ impl Node {
         join_all(levels).await.into_iter().collect()
     }
 
-    /// Asks a member until it answers, or until then.
+    /// Asks a member for its highest feature level, retrying until the time `until`.
     async fn known_level(&self, id: u64, until: Instant) -> Result<u32, String> {
         if id == self.replica_id().0 {
             return Ok(FEATURE_LEVEL);
@@ -50,7 +50,7 @@ impl Node {
         }
     }
 
-    /// A replica that is still starting answers this question too.
+    /// Asks a member once for its highest feature level. This uses `Identify`, which a starting replica also serves.
     async fn ask_level(&self, id: u64) -> Result<u32, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
@@ -63,7 +63,8 @@ impl Node {
         Ok(answer.feature_level_max.max(FEATURE_LEVEL_FIRST))
     }
 
-    /// Proposes the first commands of the cluster in one entry: its id, and the feature level that all founders know.
+    /// Proposes the cluster's first commands in one entry: its id, and the highest feature level that all founders
+    /// support.
     pub(super) async fn bootstrap(&self, term: u64, voters: BTreeSet<ReplicaId>, patience: Duration) {
         let levels = self.known_levels().await.into_values();
         let level = levels.map(|level| level.unwrap_or(FEATURE_LEVEL_FIRST)).min().unwrap_or(FEATURE_LEVEL_FIRST);
@@ -73,7 +74,7 @@ impl Node {
             commands.push(Command::RaiseFeatureLevel { level });
         }
         let requests = commands.into_iter().map(Request::unmarked).collect();
-        // The result does not matter: while the state lacks a cluster, the leader tries again.
+        // The result can be ignored, because the leader retries until the state has a cluster id.
         drop(self.propose_in_term(term, requests, Instant::now() + patience).await);
     }
 }

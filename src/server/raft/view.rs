@@ -1,6 +1,5 @@
-//! The types by which the rest of the server sees Raft: applied entries, leadership, status, errors.
-//!
-//! Never here: openraft's types; anything that acts.
+//! The types through which the rest of the server sees Raft: applied entries, leadership, status and errors. None of
+//! them exposes openraft's types.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,25 +11,26 @@ use remuda_wire::raft::v1 as peer;
 use super::types::Member;
 use crate::raft::propose::LeaderHint;
 
-/// What one entry did, handed on in revision order after it is in both copies of the state.
+/// The effects of one applied entry. Entries are published in revision order.
 #[derive(Debug, Clone)]
 pub struct AppliedEntry {
-    /// The entry.
+    /// The revision of the entry.
     pub revision: Revision,
-    /// Its term.
+    /// The term of the entry.
     pub term: u64,
-    /// Log time after it.
+    /// The log time after the entry was applied.
     pub log_time: LogTime,
-    /// The state's digest after it, where it was computed: at digest marks, or after each entry if the settings say so.
+    /// The state's digest after the entry. It is computed only at digest marks, unless the settings request it for
+    /// every entry.
     pub digest: Option<Digest>,
-    /// Its events; the ordinal is the position.
+    /// The events that the entry produced. An event's ordinal is its position in this list.
     pub events: Arc<[Event]>,
-    /// Its commands; `None` for an entry of Raft's own. Decoded they take many times the space of their bytes: do not
-    /// keep them.
+    /// The entry's decoded commands, or `None` for a blank or membership entry. Do not retain them, because they take
+    /// many times the space of their encoding.
     pub frame: Option<Frame>,
-    /// The same as bytes, with the results.
+    /// The entry's encoded commands and their results.
     pub executed: Option<Arc<EntryCommands>>,
-    /// An earlier process of this replica has applied it too.
+    /// Whether an earlier run of this replica may already have applied the entry.
     pub again: bool,
 }
 
@@ -41,40 +41,43 @@ pub struct EntryCommands {
     pub frame: Bytes,
     /// One result per command.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// Commands, by position, that were answered as before: the revision of the first answer.
+    /// For each retried command, keyed by its position, the revision at which its result was first produced.
     pub repeated: BTreeMap<u32, Revision>,
-    /// One per command: how many of the entry's events there were after it.
+    /// For each command, the number of events that the entry had produced once that command finished.
     pub ends: Vec<u32>,
 }
 
-/// Gets applied entries. Called from the apply task: it must not block.
+/// A receiver of applied entries. Its methods are called from the apply task and must not block.
 pub trait Sink: Send + Sync + 'static {
-    /// An entry was applied. Every entry is published once per run of the process, blank ones with no events.
+    /// Called after an entry has been applied. Every entry is published once per run of the process, including blank
+    /// entries, which have no events.
     fn published(&self, published: AppliedEntry);
 
-    /// The state was replaced by a snapshot at `revision`. The entries before it are not published. Called at the start
-    /// too, with the revision that was loaded.
+    /// Called when a snapshot at `revision` replaces the state, and at startup with the loaded revision. The entries up
+    /// to that revision are not published.
     fn jumped(&self, revision: Revision);
 
-    /// This replica leads in this term. Called before it accepts a command as the leader.
+    /// Called when this replica becomes the leader of a term, before it accepts any command.
     fn leads(&self, _term: u64) {}
 }
 
-/// Gets what followers relay: heartbeats, and open acquires.
+/// A receiver of the agent heartbeats and waiting acquires that followers relay to the leader.
 pub trait RelaySink: Send + Sync + 'static {
-    /// `from` relayed `request` to this replica, which leads in `term`. The node fills in all fields of the answer but
-    /// `ended` and `heartbeat_interval_ms`. `None`: it came too early after the start, or too late for the term.
+    /// Handles a `request` that the replica `from` relayed to this replica, the leader of `term`. The node fills in all
+    /// response fields except `ended` and `heartbeat_interval_ms`.
+    ///
+    /// Returns `None` if the receiver is not ready yet or the term is over.
     fn relayed(&self, from: ReplicaId, term: u64, request: peer::RelayRequest) -> Option<peer::RelayResponse>;
 }
 
-/// Who leads, as far as this replica knows.
+/// This replica's view of who the leader is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The highest term seen.
     pub term: u64,
-    /// The leader of that term.
+    /// The leader of `term`, if one is known.
     pub leader: Option<LeaderHint>,
-    /// True when it is this replica, the first entry of the term is applied, and its log time runs.
+    /// Whether this replica is the leader, has applied the first entry of its term, and is advancing log time.
     pub leads: bool,
 }
 
@@ -84,10 +87,10 @@ pub enum ReadError {
     /// No leader confirmed the revision.
     #[error("no leader confirmed the read")]
     NoLeader {
-        /// The replica that may lead.
+        /// The replica that is believed to be the leader, if any.
         hint: Option<LeaderHint>,
     },
-    /// The deadline passed first.
+    /// The deadline passed before the read could be served.
     #[error("the deadline passed before the replica had caught up")]
     Deadline,
     /// The replica is stopping.
@@ -98,21 +101,21 @@ pub enum ReadError {
 /// Why leadership was not handed over.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This replica does not lead.
+    /// This replica is not the leader.
     #[error("this replica does not lead")]
     NotLeader,
-    /// The one asked for is no voter. Nothing was done.
+    /// The requested successor is not a voter. Nothing was changed.
     #[error("replica {0} is not a voting member")]
     NoVoter(u64),
-    /// The one asked for does not answer. Nothing was done.
+    /// The requested successor does not respond. Nothing was changed.
     #[error("replica {0} does not answer, so this one goes on leading")]
     Silent(u64),
-    /// Another one than the one asked for has taken over.
+    /// A different replica than the requested one became the leader.
     #[error("replica {leader} leads now, and not replica {wanted}")]
     Another {
-        /// The one asked for.
+        /// The requested successor.
         wanted: u64,
-        /// The one that leads.
+        /// The replica that became the leader.
         leader: u64,
     },
     /// There is no other voter.
@@ -121,35 +124,35 @@ pub enum TransferError {
     /// No other voter can take over.
     #[error("no other replica can take over: {0}")]
     NoSuccessor(String),
-    /// It was tried, and this replica still leads.
+    /// The transfer was started, but no other replica became the leader before the deadline.
     #[error("the successor did not take over in time")]
     Late,
 }
 
-/// Why the replica must end its process.
+/// The reason why the replica's process must exit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReason {
-    /// It was asked to.
+    /// A shutdown was requested.
     Asked,
-    /// Raft, log or state failed.
+    /// Raft, the log or the state machine failed.
     Fatal(String),
-    /// Its state differs from the majority's.
+    /// This replica's state differs from that of the majority.
     Diverged(String),
-    /// The cluster went on without it.
+    /// This replica has been removed from the cluster.
     Removed(String),
 }
 
 /// The status of this replica.
 #[derive(Debug, Clone)]
 pub struct Status {
-    /// This replica.
+    /// This replica's id.
     pub replica: ReplicaId,
-    /// The part that its peers see too.
+    /// The part of the status that is also reported to peers.
     pub own: peer::StatusResponse,
-    /// Who leads.
+    /// This replica's view of who the leader is.
     pub leadership: Leadership,
-    /// The members.
+    /// The members of the cluster, with their current addresses.
     pub members: Vec<(ReplicaId, Member)>,
-    /// Below the disk reserve.
+    /// Whether free disk space is below the reserve.
     pub disk_is_low: bool,
 }

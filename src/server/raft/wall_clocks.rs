@@ -1,17 +1,16 @@
-//! The replicas' wall clocks: what time it is by most of them, and which are odd.
+//! Compares the replicas' wall clocks, to find the time that most agree on and the clocks that are skewed. Log time is
+//! independent of all wall clocks.
 //!
-//! Agents compare their hosts' clocks with the cluster's. If that were the leader's own, one wrong clock would put every worker out
-//! of use. So the leader tells the median of all. Each replica notes what the clocks of the others show when it asks them how they
-//! stand:
+//! Agents compare their hosts' clocks with the cluster's. If that were the leader's own clock, one wrong clock would
+//! take every worker out of service, so the leader reports the median instead. Each replica samples the other clocks
+//! when it asks for their status:
 //!
 //! ```text
-//!   asked ──────── its clock: W ──────── answered      W is of an unknown moment in between: an interval is known
+//!   request sent ──────── peer's clock: W ──────── response received      W was read at an unknown moment, giving an interval
 //! ```
 //!
-//! Intervals are kept as what the clock showed when this process began, by its monotonic clock. So a jump of this replica's own wall
-//! clock shows at once.
-//!
-//! Never here: log time, which no wall clock moves.
+//! Each interval is stored as the time that the clock would have shown when this process started, according to the
+//! monotonic clock. A jump of this replica's own wall clock is therefore detected immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,15 +23,19 @@ use super::types::ReplicaId;
 mod limits {
     use std::time::Duration;
 
-    /// A clock that is not heard any more counts as it was for so long: by then it may have drifted by a fifth of a second.
+    /// How long the last sample of an unreachable replica's clock stays valid. The clock may drift by about a fifth of
+    /// a second in that time.
     pub(super) const REMEMBERED: Duration = Duration::from_secs(3_600);
-    /// An exact interval stands for so long against wider ones: a busy moment is not taken for the clock.
+    /// How long a narrow interval is preferred over later, wider ones, so that one slow response does not reduce the
+    /// precision.
     pub(super) const EXACT: Duration = Duration::from_secs(60);
-    /// A clock that is further off is odd, in milliseconds. Clocks that are set by a time server differ by far less.
+    /// The difference in milliseconds above which a clock counts as skewed. Clocks that are synchronized with a time
+    /// server differ by far less.
     pub(super) const ODD: i64 = 1_000;
 }
 
-/// Milliseconds since 1970 that a clock has shown when this process began: at least and at most.
+/// Lower and upper bounds for the time that a clock showed when this process started, in milliseconds since the Unix
+/// epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Interval {
     low: i64,
@@ -40,35 +43,35 @@ struct Interval {
 }
 
 impl Interval {
-    /// How far the two are apart at least; zero if they touch.
+    /// Returns the size of the gap between two intervals, or 0 if they overlap.
     fn distance(self, other: Interval) -> i64 {
         (self.low - other.high).max(other.low - self.high).max(0)
     }
 }
 
-/// Clocks that are not as those of the others.
+/// The replicas whose wall clocks disagree with the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OddClocks {
-    /// Whose they are: one, or all where it is unknown which are right.
+    /// The replicas with skewed clocks. If it is unclear which clocks are right, this lists all of them.
     pub replicas: Vec<ReplicaId>,
-    /// How far they are off, or apart.
+    /// The largest skew, or the difference between the clocks if it is unclear which are right.
     pub by: Duration,
 }
 
-/// See the file.
+/// Tracks the wall clocks of the other replicas and their median.
 #[derive(Debug)]
 pub(super) struct WallClocks {
     me: ReplicaId,
     began: Instant,
     others: Mutex<BTreeMap<ReplicaId, (Interval, Instant)>>,
-    /// The median of all voters: between what it is.
+    /// Bounds for the median of the voters' clocks, or `None` if too few are known.
     median: Mutex<Option<Interval>>,
-    /// Whether that was looked for yet.
+    /// Whether enough replicas have been asked for the cluster's time to be reported.
     settled: AtomicBool,
 }
 
 impl WallClocks {
-    /// Those of a replica's cluster, of which it knows none yet.
+    /// Creates the tracker for the replica `me`, with no samples yet.
     pub(super) fn new(me: ReplicaId) -> WallClocks {
         WallClocks {
             me,
@@ -79,12 +82,13 @@ impl WallClocks {
         }
     }
 
-    /// Another replica's clock showed `wall_ms` at some time between `asked` and `answered`. Earlier releases do not say it: zero.
+    /// Records that another replica's clock showed `wall_ms` at some time between `asked` and `answered`. Earlier
+    /// releases report 0, which is ignored.
     pub(super) fn note(&self, replica: ReplicaId, wall_ms: u64, asked: Instant, answered: Instant) {
         if wall_ms == 0 {
             return;
         }
-        // Both the clock and the times cut what is less than a millisecond.
+        // Widen the interval by a millisecond on each side, because all values are truncated to milliseconds.
         let seen = Interval { low: self.shown(wall_ms, answered) - 1, high: self.shown(wall_ms, asked) + 1 };
         let mut others = self.others.lock();
         let known = others.get(&replica).filter(|(known, at)| {
@@ -96,24 +100,27 @@ impl WallClocks {
         }
     }
 
-    /// Finds out what most clocks show. `wall_ms` is what this replica's shows now.
+    /// Recomputes the median of the voters' clocks. `wall_ms` is this replica's current wall-clock time.
     pub(super) fn settle(&self, voters: &BTreeSet<ReplicaId>, wall_ms: u64, now: Instant) {
         let known = self.known(wall_ms, now);
         let median = median(&known, voters);
         *self.median.lock() = median;
-        // Where clocks differ the answers that are missing may tell which is right.
+        // Settle early only if the clocks agree. Otherwise the missing responses may show which one is right.
         if median.is_some_and(|median| median.high - median.low <= limits::ODD) {
             self.all_asked();
         }
     }
 
-    /// All were asked. Where most say nothing, as those of earlier releases, this replica's own clock has to do.
+    /// Records that all replicas have been asked. If most report no time, as earlier releases do, this replica's own
+    /// clock is used.
     pub(super) fn all_asked(&self) {
         self.settled.store(true, Ordering::Relaxed);
     }
 
-    /// What most clocks show at the moment at which this replica's shows `wall_ms`. That one counts as right as long as it may be.
-    /// Zero before the others were asked: agents would remember a wrong time for a while.
+    /// Returns the cluster's time at the moment when this replica's clock shows `wall_ms`. That value is used unchanged
+    /// if it lies within the bounds of the median.
+    ///
+    /// Returns 0 until the other replicas have been asked, because agents would remember a wrong time for a while.
     pub(super) fn now(&self, wall_ms: u64, now: Instant) -> u64 {
         if !self.settled.load(Ordering::Relaxed) {
             return 0;
@@ -123,7 +130,7 @@ impl WallClocks {
         wall_ms.saturating_add_signed(own.clamp(low, high) - own)
     }
 
-    /// The clocks that are odd now.
+    /// Returns the clocks that are currently skewed, if any.
     pub(super) fn odd(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
         let median = (*self.median.lock())?;
         let known = self.known(wall_ms, now);
@@ -133,7 +140,7 @@ impl WallClocks {
         if let Some(by) = far.iter().map(|(_, by)| *by).max() {
             return Some(OddClocks { replicas: far.into_iter().map(|(id, _)| id).collect(), by: millis(by) });
         }
-        // As many clocks on one side as on the other.
+        // No clock is an outlier, but the clocks may be split evenly into two groups that disagree.
         let apart = median.high - median.low;
         (apart > limits::ODD).then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
     }
@@ -146,15 +153,16 @@ impl WallClocks {
         others.iter().map(|(id, (clock, _))| (*id, *clock)).chain([own]).collect()
     }
 
-    /// What a clock that shows `wall_ms` at a moment has shown when this process began.
+    /// Returns the time that a clock showed when this process started, given that it shows `wall_ms` at the instant
+    /// `at`.
     fn shown(&self, wall_ms: u64, at: Instant) -> i64 {
         let since = i64::try_from(at.saturating_duration_since(self.began).as_millis()).unwrap_or(i64::MAX);
         i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(since)
     }
 }
 
-/// Between what the median of the voters' clocks is. Those that are not known may show anything; with more than half of them nothing
-/// is known.
+/// Returns bounds for the median of the voters' clocks. An unknown clock could show any time, so this returns `None`
+/// unless a majority is known.
 fn median(known: &BTreeMap<ReplicaId, Interval>, voters: &BTreeSet<ReplicaId>) -> Option<Interval> {
     let clocks: Vec<_> = voters.iter().filter_map(|id| known.get(id)).collect();
     let (mut lows, mut highs): (Vec<_>, Vec<_>) = clocks.iter().map(|clock| (clock.low, clock.high)).unzip();
@@ -171,7 +179,8 @@ mod tests {
 
     const DAY_MS: u64 = 86_400_000;
 
-    /// Replica 1 with these others, whose clocks are ahead by so much. Each answer takes 4 ms. `None` does not answer.
+    /// Creates the tracker of replica 1 after sampling peers whose clocks are ahead by the given milliseconds. Each
+    /// response takes 4 ms, and `None` is a peer that does not respond.
     fn clocks(others: &[Option<i64>]) -> (WallClocks, Instant) {
         let clocks = WallClocks::new(1);
         let asked = clocks.began + Duration::from_millis(100);
@@ -192,13 +201,13 @@ mod tests {
         Some(OddClocks { replicas: replicas.to_vec(), by: Duration::from_millis(by) })
     }
 
-    /// What the cluster's clock is ahead of that of replica 1, and which are odd.
+    /// Returns how far the cluster's time is ahead of replica 1's clock, and which clocks are skewed.
     fn judged(others: &[Option<i64>]) -> (i64, Option<OddClocks>) {
         let (clocks, now) = clocks(others);
         let own = DAY_MS + 104;
         let ahead = i64::try_from(clocks.now(own, now)).unwrap() - i64::try_from(own).unwrap();
         let odd = clocks.odd(own, now).map(|odd| {
-            // Up to what an answer takes.
+            // Round to whole seconds, allowing for the response time.
             let by = odd.by + Duration::from_millis(10);
             OddClocks { by: Duration::from_secs(by.as_secs()), ..odd }
         });

@@ -1,16 +1,14 @@
-//! A backup as one file: a plain tar with the manifest of a snapshot, and then its files.
+//! The backup file format: a plain tar archive with a snapshot's manifest followed by its files.
 //!
 //! ```text
 //!   MANIFEST.json · each file, in the manifest's order · two blocks of zeros
 //! ```
 //!
-//! `tar -x` unpacks it, too. Here only what [`write`](fn@write) makes is read: each header is compared with the one that belongs
-//! there. So no name, kind or length in a foreign or damaged file has any effect.
+//! `tar -x` can unpack a backup too. This reader accepts only what [`write`](fn@write) produces, and compares each
+//! header with the expected one. No name, file type or length in a foreign or damaged archive is ever trusted.
 //!
-//! Invariants
-//! * What was unpacked has the lengths and checksums of the manifest.
-//!
-//! Never here: what the files hold; where a backup lies.
+//! # Invariants
+//! * The unpacked files have the lengths and checksums listed in the manifest.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -19,17 +17,18 @@ use std::path::Path;
 
 use super::manifest::{CHUNK_BYTES, FileEntry, MANIFEST, Manifest, SnapshotDir};
 
-/// Of everything in a tar.
+/// The size of a tar block in bytes.
 const BLOCK: usize = 512;
-/// After the last file.
+/// The two zero blocks that end a tar archive.
 const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
-/// A manifest has some 150 bytes a file, and a snapshot some files for each gigabyte.
+/// The size limit for a manifest. A manifest takes about 150 bytes per file, and a snapshot has a few files per
+/// gigabyte.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
-/// Writes a snapshot as one file.
+/// Writes `snapshot` to `output` as a tar archive.
 ///
 /// # Errors
-/// Any of the file system, and of `output`.
+/// Returns any error from reading the snapshot or writing to `output`.
 pub fn write(snapshot: &SnapshotDir, output: &mut impl Write) -> io::Result<()> {
     let manifest = snapshot.manifest().encode();
     write_file(output, MANIFEST, manifest.len() as u64, manifest.as_slice())?;
@@ -49,20 +48,20 @@ fn write_file(output: &mut impl Write, name: &str, length: u64, content: impl Re
     output.write_all(&END[..padding(length)])
 }
 
-/// A backup that is being read. Its manifest was.
+/// A backup that is being read. Its manifest has already been parsed.
 #[derive(Debug)]
 pub struct Archive<R> {
     input: R,
     manifest: Manifest,
-    /// Of the whole file.
+    /// The expected length of the whole archive in bytes.
     length: u64,
 }
 
 impl<R: Read> Archive<R> {
-    /// Reads the manifest.
+    /// Opens a backup by reading its manifest.
     ///
     /// # Errors
-    /// `InvalidData` where the file is no backup, or a damaged one.
+    /// Returns `InvalidData` if the input is not a backup or is damaged.
     pub fn open(mut input: R) -> io::Result<Archive<R>> {
         let mut first = [0; BLOCK];
         let foreign = || invalid("this is no backup of Remuda. If it is compressed, unpack it first".to_owned());
@@ -86,20 +85,21 @@ impl<R: Read> Archive<R> {
         Ok(Archive { input, manifest, length })
     }
 
-    /// What it must hold.
+    /// Returns the manifest, which lists the files that the backup must contain.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// How long the whole file must be.
+    /// Returns the expected length of the whole archive in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// Checks everything else, and writes the files into `folder` if there is one. They are not synced.
+    /// Reads and verifies the rest of the archive. If `directory` is given, the files are written there, but not
+    /// synced.
     ///
     /// # Errors
-    /// `InvalidData` where something is not what it must be; else any of the file system and of the input.
+    /// Returns `InvalidData` if the archive is damaged, or any I/O error.
     pub fn unpack(mut self, folder: Option<&Path>) -> io::Result<Manifest> {
         for file in &self.manifest.files {
             let output = folder.map(|folder| {
@@ -109,7 +109,7 @@ impl<R: Read> Archive<R> {
         }
         let mut end = [1; END.len()];
         self.input.read_exact(&mut end).map_err(name_cut)?;
-        // One byte more would be the beginning of something else.
+        // No data may follow the end marker.
         if end != END || self.input.read(&mut [0])? > 0 {
             return Err(invalid("the backup is damaged: it goes on after its last file".to_owned()));
         }
@@ -132,7 +132,7 @@ fn unpack_file(input: &mut impl Read, file: &FileEntry, mut output: Option<File>
     if hasher.finalize().to_hex().as_str() == file.blake3 { Ok(()) } else { Err(damaged()) }
 }
 
-/// Reads a file's content, and what fills its last block.
+/// Reads a file's content, passing it to `consume` in chunks, and checks the padding of its last block.
 fn read_file(input: &mut impl Read, length: u64, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut left = length;
@@ -150,7 +150,7 @@ fn read_file(input: &mut impl Read, length: u64, mut take: impl FnMut(&[u8]) -> 
     Err(invalid("the backup is damaged between two files".to_owned()))
 }
 
-/// Each file once, in their order, and none with a name that means something else here.
+/// Checks that the manifest's file names are valid, unique and sorted.
 fn check_names(manifest: &Manifest) -> io::Result<()> {
     let names: Vec<&str> = manifest.files.iter().map(|file| file.name.as_str()).collect();
     let ordered = names.windows(2).all(|pair| pair[0] < pair[1]);
@@ -162,23 +162,23 @@ fn check_names(manifest: &Manifest) -> io::Result<()> {
     }
 }
 
-/// What stands before a file: the same for the same name and length.
+/// Builds the tar header for a file. It depends only on the name and the length.
 fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK]> {
-    // Eleven octal digits.
+    // The size field holds eleven octal digits.
     if name.len() > 99 || length >= 1 << 33 {
         return Err(invalid(format!("{name} with {length} bytes does not fit into a backup")));
     }
     let mut block = [0; BLOCK];
     let mut put = |at: usize, text: &str| block[at..at + text.len()].copy_from_slice(text.as_bytes());
     put(0, name);
-    // Mode, user, group, length, time, and spaces in place of the checksum.
+    // These fields are the mode, user, group, length and modification time, then spaces in place of the checksum.
     put(100, "0000600\0");
     put(108, "0000000\0");
     put(116, "0000000\0");
     put(124, &format!("{length:011o}\0"));
     put(136, "00000000000\0");
     put(148, "        ");
-    // An ordinary file.
+    // The type flag of a regular file.
     put(156, "0");
     put(257, "ustar\0");
     put(263, "00");
@@ -187,7 +187,7 @@ fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK]> {
     Ok(block)
 }
 
-/// Bytes that fill the last block of so many.
+/// Returns the number of padding bytes after a file of `length` bytes.
 fn padding(length: u64) -> usize {
     let over = usize::try_from(length % BLOCK as u64).expect("less than a block");
     (BLOCK - over) % BLOCK
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
     use crate::raft::state::record::AppliedRecord;
 
-    /// A snapshot's folder, and the backup of it.
+    /// Creates a snapshot directory and returns it with its backup.
     fn saved() -> (tempfile::TempDir, Vec<u8>) {
         let folder = tempfile::tempdir().unwrap();
         for (name, length) in [("000007.sst", 1_000), ("CURRENT", 0), ("OPTIONS-5", 512), ("b", CHUNK_BYTES + 1)] {
@@ -226,7 +226,7 @@ mod tests {
         (folder, bytes)
     }
 
-    /// A backup with a manifest like this one, and nothing else.
+    /// Returns a backup that contains only a manifest, modified by `change`.
     fn with_manifest(change: impl FnOnce(&mut Manifest)) -> Vec<u8> {
         let mut manifest = Archive::open(saved().1.as_slice()).unwrap().manifest;
         change(&mut manifest);
@@ -235,7 +235,7 @@ mod tests {
         bytes
     }
 
-    /// Where the header of a file begins.
+    /// Returns the offset of the header of the file `name`.
     fn header_of(name: &str, bytes: &[u8]) -> usize {
         let mut blocks = (0..bytes.len()).step_by(BLOCK);
         blocks.find(|at| bytes[*at..].starts_with(name.as_bytes())).unwrap()
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_foreign_file_is_refused_at_its_beginning() {
-        /// Gigabytes of zeros, of which only the first block may be read.
+        /// An endless stream of zeros that panics if more than one block is read.
         #[derive(Debug)]
         struct Zeros(usize);
         impl Read for Zeros {
@@ -328,7 +328,7 @@ mod tests {
             refusal(&with_manifest(|manifest| manifest.files[0].name = name.to_owned()));
         }
         refusal(&with_manifest(|manifest| manifest.files[1].name = manifest.files[0].name.clone()));
-        // A link in place of the first file.
+        // Turn the first file into a symbolic link.
         let mut bytes = saved().1;
         let link = header_of("000007.sst", &bytes);
         bytes[link + 156] = b'2';

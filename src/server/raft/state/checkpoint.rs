@@ -1,16 +1,17 @@
-//! Building a snapshot: a RocksDB checkpoint of the live database, described and given its name. One for a backup gets none.
+//! Builds snapshots as RocksDB checkpoints of the live database, both for Raft and for backups.
 //!
-//! Runs beside apply. The checkpoint flushes memory to files and links them, so the rows it claims are durable before
-//! the log is purged on its account; what it claims is read from the checkpoint itself.
+//! A snapshot is built concurrently with applying entries. The checkpoint flushes memory to files and links them, so
+//! its rows are durable before the log is purged up to it. Its metadata is read from the checkpoint itself. A snapshot
+//! for a backup keeps its temporary name.
 //!
 //! ```text
 //!   building-<n>/  ── checkpoint ── manifest ── sync ──rename──>  snap-<index>-<term>/
 //! ```
 //!
-//! Invariants
-//! * After a kill at any point the folder holds the old snapshot, or the new one whole; the old one may be gone only if it
-//!   was damaged.
-//! * A failed try leaves nothing.
+//! # Invariants
+//! * After a crash at any point, the directory holds either the old snapshot or the complete new one. The old one can
+//!   be missing only if it was damaged.
+//! * A failed attempt leaves nothing behind.
 
 use std::fs;
 use std::io;
@@ -54,7 +55,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Removes what a failed try made: the disk may be full of it.
+/// Deletes the files of a failed attempt, which may be filling the disk.
 fn clear(building: &Path) {
     if let Err(error) = fs::remove_dir_all(building)
         && error.kind() != io::ErrorKind::NotFound
@@ -67,17 +68,18 @@ fn clear(building: &Path) {
     }
 }
 
-/// Takes a snapshot for a backup. Followers are never sent it, and its folder goes with the last handle.
+/// Takes a snapshot for a backup. It is never sent to followers, and its directory is deleted when the last handle is
+/// dropped.
 ///
 /// # Errors
-/// Any of the file system and of RocksDB.
+/// Returns any file system or RocksDB error.
 pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     let _exclusive = shared.snapshots.lock().await;
     let shared = Arc::clone(shared);
     let place = shared.folder.building(shared.next_attempt());
     let work = move || {
         let written = write_checkpoint(&shared, &place);
-        // Reading all of it takes long. The replica may end meanwhile, and close its database.
+        // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.
         drop(shared);
         let described = written.and_then(|(meta, cluster)| Ok((describe(&place, &meta, cluster)?, meta)));
         let (manifest, meta) = described.inspect_err(|_| clear(&place))?;
@@ -86,7 +88,8 @@ pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Writes the state as it is now into a new folder. What it claims is read from there.
+/// Writes a checkpoint of the current state to `path`. Returns the metadata read from that checkpoint, and the cluster
+/// id.
 fn write_checkpoint(shared: &Shared, place: &Path) -> io::Result<(SnapshotMeta, String)> {
     if place.exists() {
         fs::remove_dir_all(place)?;
@@ -117,7 +120,7 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     };
     let current = shared.newest.lock().clone();
     if let Some(current) = current.filter(|current| current.path() == kept && !current.is_damaged()) {
-        // Nothing was applied since the last one: it is the same state, and a peer may be reading it.
+        // Nothing was applied since the last snapshot. Keep that one, because a peer may be reading it.
         fs::remove_dir_all(building)?;
         return Ok(current);
     }
@@ -134,18 +137,18 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     Ok(snapshot)
 }
 
-/// Makes `snapshot` the one to send; its predecessor is removed after the last transfer of it.
+/// Makes `snapshot` the one that is sent to followers. The previous snapshot is deleted after its last transfer ends.
 pub(super) fn replace_newest(shared: &Shared, snapshot: SnapshotDir) {
     let mut newest = shared.newest.lock();
     let same_place = newest.as_ref().is_some_and(|newest| newest.path() == snapshot.path());
     if same_place && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
         return;
     }
-    // Whatever was wrong with the last one, here is another. openraft passes over requests while one is being built, so nobody
-    // else takes the need back.
+    // This snapshot satisfies any pending need for a new one. Clear the flag here, because openraft ignores requests
+    // that arrive during a build.
     shared.snapshot_needed.store(false, Ordering::Relaxed);
     shared.metrics.newest_snapshot(&snapshot);
-    // A damaged one in the same place has given up its folder already.
+    // If a damaged snapshot had the same path, its directory has already been replaced and must not be deleted.
     if let Some(old) = newest.replace(snapshot).filter(|_| !same_place) {
         old.supersede();
     }

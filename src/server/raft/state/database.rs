@@ -1,9 +1,8 @@
-//! One open state database, and its removal after the last read.
+//! A handle to an open state database, which can be deleted once its last reader is gone.
 //!
-//! No write-ahead log: the raft log is the truth, and one column family makes whatever a crash leaves a consistent
-//! prefix of the batches written. What must be durable now (identity, an installed snapshot) is flushed.
-//!
-//! Never here: which database counts (`folder`), what rows mean.
+//! The database has no write-ahead log, because the Raft log is the source of truth. With a single column family, a
+//! crash always leaves a consistent prefix of the written batches. Data that must be durable immediately, such as the
+//! identity or an installed snapshot, is flushed explicitly.
 
 use std::fs;
 use std::io;
@@ -18,25 +17,31 @@ use crate::raft::framing::find_hanging;
 use crate::raft::types::Identity;
 use crate::steady::steadily;
 
-/// Read at once where everything is read: some hundred rows each time, instead of a block of a few.
+/// The readahead size for full scans. It fetches hundreds of rows per read instead of a few.
 const READAHEAD_BYTES: usize = 1 << 20;
 
-/// What a batch needs for a row beside its key and value, at most.
+/// The maximum overhead of one row in a write batch, in addition to its key and value.
 const HEAD_BYTES: usize = 16;
-/// Room in a batch for its own head and the entry that it ends at.
+/// Extra capacity in a write batch for its header and the `applied` row.
 const LAST_BYTES: usize = 1 << 10;
 
-/// Files stay as they are for a day where the only gain of writing them anew would be to drop what a reader needed that has gone. By
-/// default that happens at once: each start, which reads everything, then had them all rewritten just as the replica began to serve.
+/// A RocksDB option that delays, by one day, compactions whose only benefit is dropping versions kept for a finished
+/// reader.
+///
+/// By default they run immediately. Since each start reads the whole database, every file would be rewritten just as
+/// the replica begins to serve.
 const TIDIED_LATE: &str = "bottommost_file_compaction_delay=86400";
 
-/// A batch has its rows in the order of their keys. With one insertion hint for each table, which is a key's first byte, RocksDB
-/// searches for a row's place from that of the row before it. Without, it searches its whole buffer wherever another row lies between.
+/// A RocksDB option that keeps one insertion hint per table, which is identified by a key's first byte.
+///
+/// The rows of a batch are sorted, so RocksDB can start each search from the previous row instead of searching the
+/// whole memtable.
 const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
-/// Most rows are written, merged and deleted unread, which costs for each block. The default is 4 KiB.
+/// A RocksDB option that raises the block size from 4 KiB to 16 KiB. Most rows are written, compacted and deleted
+/// without being read, and that work has a cost per block.
 const LARGE_BLOCKS: &str = "block_based_table_factory={block_size=16384}";
 
-/// An open database. Dropping the last handle closes it and, once [`Database::retire`] was called, removes it.
+/// An open state database. Dropping it closes the database, and also deletes it if [`Database::retire`] was called.
 pub struct Database {
     db: Option<DB>,
     path: PathBuf,
@@ -44,10 +49,10 @@ pub struct Database {
 }
 
 impl Database {
-    /// Opens the database in `path`; with `create`, an absent one is made.
+    /// Opens the database at `path`. If `create` is `true`, a missing database is created.
     ///
     /// # Errors
-    /// What RocksDB says; `InvalidData` where it would never return.
+    /// Returns any RocksDB error, or `InvalidData` if a corrupt file would make RocksDB hang.
     pub fn open(path: &Path, create: bool) -> io::Result<Self> {
         if !create || path.exists() {
             refuse_hanging(path)?;
@@ -58,64 +63,64 @@ impl Database {
         Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })
     }
 
-    /// For tests: one that takes no writes.
+    /// Opens the database read-only, so that tests can make writes fail.
     #[cfg(test)]
     pub(super) fn frozen(path: &Path) -> io::Result<Self> {
         let db = DB::open_for_read_only(&options(), path, false).map_err(storage)?;
         Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })
     }
 
-    /// RocksDB itself.
+    /// Returns the underlying RocksDB handle.
     pub fn db(&self) -> &DB {
         self.db.as_ref().expect("taken only by drop")
     }
 
-    /// Where it lies.
+    /// Returns the database's directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The entry that the rows stand at.
+    /// Returns the record of the last entry that the database's rows reflect.
     ///
     /// # Errors
-    /// What RocksDB says; `InvalidData` if the row is not understood.
+    /// Returns any RocksDB error, or `InvalidData` if the row cannot be decoded.
     pub fn applied(&self) -> io::Result<AppliedRecord> {
         read_applied(self.db())
     }
 
-    /// Who owns the database; `None` if it was never said.
+    /// Returns the identity of the replica that owns the database, or `None` if it was never set.
     ///
     /// # Errors
-    /// As [`Database::applied`].
+    /// See [`Database::applied`].
     pub fn identity(&self) -> io::Result<Option<Identity>> {
         self.db().get(IDENTITY_KEY).map_err(storage)?.map(|bytes| decode_identity(&bytes)).transpose()
     }
 
-    /// Writes the owner and makes everything so far durable.
+    /// Stores the owner's identity and flushes the database.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
         self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &unlogged()).map_err(storage)?;
         self.flush()
     }
 
-    /// Makes everything so far durable.
+    /// Makes all writes so far durable.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub fn flush(&self) -> io::Result<()> {
         self.db().flush().map_err(storage)
     }
 
-    /// Writes one batch: the registry's rows and the entry they stand at.
+    /// Atomically writes the registry's changed rows and the record of the entry that they reflect.
     ///
     /// # Errors
-    /// What RocksDB says; nothing of the chunk is then written.
+    /// Returns any RocksDB error, in which case nothing was written.
     pub fn write(&self, changes: &Changes, record: &AppliedRecord) -> io::Result<()> {
         let rows = changes.rows();
         let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + HEAD_BYTES).sum();
-        // Grown row by row it would be copied, and its pages made, again and again.
+        // Preallocate the batch, because growing it row by row would repeatedly copy it and fault in new pages.
         let mut batch = WriteBatch::with_capacity_bytes(bytes + LAST_BYTES);
         for (key, value) in rows {
             debug_assert_ne!(key.first(), Some(&SERVER_TAG), "the registry keeps off the server's rows");
@@ -128,10 +133,10 @@ impl Database {
         self.db().write_opt(batch, &unlogged()).map_err(storage)
     }
 
-    /// Builds the registry from its rows, and compares its digest with the one stored.
+    /// Loads the registry from its rows and verifies its digest against the stored one.
     ///
     /// # Errors
-    /// `InvalidData` if rows are not understood or do not add up to the stored digest: the replica must not serve.
+    /// Returns `InvalidData` if a row cannot be decoded or the digest differs. The replica must not serve in that case.
     pub fn load(&self) -> io::Result<(State, AppliedRecord)> {
         let record = self.applied()?;
         let invalid = |error: LoadError| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
@@ -144,7 +149,7 @@ impl Database {
             }
             rows.next();
         }
-        // It also ends where something could not be read.
+        // The iteration also ends on a read error, so check for one.
         rows.status().map_err(storage)?;
         let state = loading.done().map_err(invalid)?;
         let digest = state.digest();
@@ -159,7 +164,7 @@ impl Database {
         Ok((state, record))
     }
 
-    /// Has the folder removed as soon as the last reader is gone.
+    /// Marks the database to be deleted as soon as its last handle is dropped.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
@@ -180,37 +185,39 @@ impl Drop for Database {
     }
 }
 
-/// Reads the `applied` row of any database; the default where there is none.
+/// Reads the `applied` row of `db`, or returns the default record if there is none.
 ///
 /// # Errors
-/// What RocksDB says; `InvalidData` if the row is not understood.
+/// Returns any RocksDB error, or `InvalidData` if the row cannot be decoded.
 pub fn read_applied(db: &DB) -> io::Result<AppliedRecord> {
     let row = db.get(APPLIED_KEY).map_err(storage)?;
     row.map_or_else(|| Ok(AppliedRecord::default()), |bytes| AppliedRecord::decode(&bytes))
 }
 
-/// Opens a checkpoint for reading only.
+/// Opens a checkpoint read-only.
 ///
 /// # Errors
-/// What RocksDB says; `InvalidData` where it would never return.
+/// Returns any RocksDB error, or `InvalidData` if a corrupt file would make RocksDB hang.
 pub fn open_checkpoint(path: &Path) -> io::Result<DB> {
     refuse_hanging(path)?;
     DB::open_for_read_only(&options(), path, false).map_err(storage)
 }
 
-/// Without a write-ahead log of its own a database still has a manifest, which is framed in the same way.
+/// Fails if a corrupt record would make RocksDB hang. The database has no write-ahead log, but its manifest uses the
+/// same record format.
 fn refuse_hanging(path: &Path) -> io::Result<()> {
     let hanging = find_hanging(path)?;
     hanging.map_or(Ok(()), |hanging| Err(io::Error::new(io::ErrorKind::InvalidData, hanging.to_string())))
 }
 
-/// What RocksDB says, as an `io::Error`.
+/// Converts a RocksDB error to an `io::Error`. Corruption becomes `InvalidData`.
 pub fn storage(error: rocksdb::Error) -> io::Error {
     let is_damage = error.kind() == rocksdb::ErrorKind::Corruption;
     io::Error::new(if is_damage { io::ErrorKind::InvalidData } else { io::ErrorKind::Other }, error)
 }
 
-/// For reading everything once: it would only drive out of the cache what is read again.
+/// Returns the read options for a full scan. It bypasses the block cache so that it does not evict frequently read
+/// blocks.
 fn once_through() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -229,11 +236,11 @@ fn options() -> Options {
     // Rows are small and rewritten often: a few large buffers absorb most rewrites before they reach a file.
     options.set_write_buffer_size(32 << 20);
     options.set_max_write_buffer_number(3);
-    // Each merge of new files rewrites most of the others, since any batch has rows of all tables: so there are half
-    // as many merges as by default. Readers go through some files more.
+    // Compact half as often as the default, at the cost of readers checking a few more files. Every batch touches all
+    // tables, so each compaction rewrites most files.
     options.set_level_zero_file_num_compaction_trigger(8);
     options.set_max_background_jobs(2);
-    // Only apply writes, and RocksDB uses insertion hints only with one writer.
+    // Only the state machine writes, and RocksDB uses insertion hints only with a single writer.
     options.set_allow_concurrent_memtable_write(false);
     options.set_compression_type(DBCompressionType::None);
     options.set_max_open_files(256);

@@ -1,10 +1,9 @@
-//! The state folder on disk: its names, the pointer to the database that counts, and what crashes left.
+//! The layout of the state directory: the names of its subdirectories, the pointer to the current database, and the
+//! cleanup after a crash.
 //!
-//! Invariants
-//! * After a power cut `CURRENT` names either the old or the new database, and that one is complete: what a pointer
-//!   names is synced, folder and all, before the pointer is.
-//!
-//! Never here: what is inside a database.
+//! # Invariants
+//! * After a power failure, `CURRENT` names either the old or the new database, and that database is complete. A
+//!   database and its directory are synced before the pointer is updated.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,47 +15,47 @@ use crate::raft::types::{LogId, term_of};
 
 const POINTER: &str = "CURRENT";
 
-/// The state folder of one replica.
+/// The state directory of one replica.
 #[derive(Debug, Clone)]
 pub struct Folder {
     root: PathBuf,
 }
 
 impl Folder {
-    /// The folder at `root`, which exists.
+    /// Wraps the existing directory `root`.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// Where it is.
+    /// Returns the path of the state directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// A database's folder.
+    /// Returns the path of the database with the given number.
     pub fn database(&self, number: u64) -> PathBuf {
         self.root.join(format!("db-{number:08}"))
     }
 
-    /// The folder of the snapshot at `id`; its name sorts by index.
+    /// Returns the path of the snapshot that ends at `id`. Snapshot names sort by index.
     pub fn snapshot(&self, id: &LogId) -> PathBuf {
         self.root.join(format!("snap-{:020}-{:020}", id.index, term_of(id)))
     }
 
-    /// A folder for a snapshot being received.
+    /// Returns a temporary path for a snapshot that is being received.
     pub fn incoming(&self, number: u64) -> PathBuf {
         self.root.join(format!("incoming-{number:08}"))
     }
 
-    /// A folder for a snapshot being made.
+    /// Returns a temporary path for a snapshot that is being built.
     pub fn building(&self, number: u64) -> PathBuf {
         self.root.join(format!("building-{number:08}"))
     }
 
-    /// The database that counts; `None` in a folder that was never switched.
+    /// Returns the number of the current database, or `None` if none has been selected yet.
     ///
     /// # Errors
-    /// When the pointer cannot be read, or names nothing.
+    /// Fails if the `CURRENT` file cannot be read or is malformed.
     pub fn current(&self) -> io::Result<Option<u64>> {
         let text = match fs::read_to_string(self.root.join(POINTER)) {
             Ok(text) => text,
@@ -70,18 +69,18 @@ impl Folder {
         Ok(Some(number))
     }
 
-    /// Makes `number` the database that counts. Its folder must be synced.
+    /// Makes `number` the current database. Its directory must already be synced.
     ///
     /// # Errors
-    /// Any of the file system; the old pointer then still stands.
+    /// Returns any file system error, in which case the old database remains current.
     pub fn switch(&self, number: u64) -> io::Result<()> {
         write_atomically(&self.root.join(POINTER), format!("db-{number:08}\n").as_bytes())
     }
 
-    /// Snapshots on disk, the newest first.
+    /// Returns the paths of the snapshots on disk, newest first.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn snapshots(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = self.named("snap-")?;
         found.sort();
@@ -89,10 +88,10 @@ impl Folder {
         Ok(found)
     }
 
-    /// Removes what a crash left: unfinished snapshots, and databases that do not count.
+    /// Deletes the leftovers of a crash: unfinished snapshots and all databases except `current`.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn sweep(&self, current: u64) -> io::Result<()> {
         let mut leftovers = self.named("incoming-")?;
         leftovers.extend(self.named("building-")?);
@@ -112,27 +111,27 @@ impl Folder {
     }
 }
 
-/// Replaces a file so that a power cut leaves the old bytes or the new ones.
+/// Replaces a file so that a power failure leaves either the old or the new content.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     AtomicFile { path, temporary: &temporary, mode: 0o666, synced: Durability::ContentAndName }.write(bytes)
 }
 
-/// Makes a folder's names durable.
+/// Syncs a directory, making its entries durable.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn sync_folder(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Makes the files of a folder, and then its names, durable.
+/// Syncs each file in a directory, and then the directory itself.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn sync_files(path: &Path) -> io::Result<()> {
     for item in fs::read_dir(path)? {
         let item = item?;

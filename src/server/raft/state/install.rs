@@ -1,17 +1,19 @@
-//! Installing a snapshot: a folder of verified files becomes the state, in one atomic step.
+//! Installs a snapshot, atomically replacing the state with a directory of verified files.
 //!
 //! ```text
 //!   incoming-<n>/ ──verify, rename──> snap-<index>-<term>/ ──link──> db-<n+1>/ ──pointer──> the state
 //!       (1)                                 (2)                        (3)        (4)
 //! ```
 //!
-//! Killed before (4), the replica starts with its old database; if (2) was reached, openraft finds a snapshot ahead of
-//! the state and installs it then. Killed after (4), it starts with the new one. The checkpoint's files are linked, not
-//! moved, so that the snapshot can be sent on; files that RocksDB would append to are copied.
+//! After a crash before step 4, the replica starts with its old database. If step 2 had completed, openraft then finds
+//! a snapshot that is ahead of the state and installs it. After step 4, the replica starts with the new database. The
+//! checkpoint's files are linked instead of moved, so that the snapshot can still be sent to others. Files that RocksDB
+//! would append to are copied.
 //!
-//! Invariants
-//! * Memory, database and `applied` change together as seen through `Shared`: readers wait for the swap.
-//! * What is installed says of itself exactly what its sender claimed.
+//! # Invariants
+//! * As seen through `Shared`, the in-memory state, the database and `applied` change together, because readers wait
+//!   for the swap.
+//! * The metadata stored in an installed snapshot matches exactly what its sender claimed.
 
 use std::fs;
 use std::io;
@@ -30,10 +32,10 @@ use super::shared::{Applied, Open, Shared, cluster_of};
 use crate::failpoint;
 use crate::raft::types::{SnapshotMeta, term_of};
 
-/// Replaces the state by `snapshot`; durable when it returns.
+/// Replaces the state with `snapshot`. The change is durable when this returns.
 ///
 /// # Errors
-/// `InvalidData` where the files are not what the manifest and `meta` say; the old state then stands.
+/// Returns `InvalidData` if the files do not match the manifest and `meta`. The old state is kept in that case.
 pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let _installing = InstallGuard::begin(shared);
     let _exclusive = shared.snapshots.lock().await;
@@ -42,7 +44,7 @@ pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot:
     done.map_err(io::Error::other)?
 }
 
-/// Says for as long as it lives that a snapshot is being installed.
+/// A guard that records that a snapshot installation is in progress until it is dropped.
 struct InstallGuard<'a>(&'a Shared);
 
 impl<'a> InstallGuard<'a> {
@@ -58,10 +60,11 @@ impl Drop for InstallGuard<'_> {
     }
 }
 
-/// Checks a snapshot that was received, before it is passed on: a replica that installs a damaged one ends.
+/// Verifies a received snapshot before it is passed to openraft, because installing a damaged one would stop the
+/// replica.
 ///
 /// # Errors
-/// What is wrong with it. It is the sender's matter.
+/// Fails if the snapshot is damaged or belongs to another cluster. It is up to the sender to fix that.
 pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     check_cluster(shared, snapshot)?;
     snapshot.verify()
@@ -87,7 +90,8 @@ fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> i
         fs::remove_dir_all(&path)?;
     }
     link(kept.path(), &path)?;
-    // Before it is opened: an open database drops files of its own accord. What it writes from here on it syncs itself.
+    // Sync before opening the database, because an open database may delete files at any time. RocksDB syncs its later
+    // writes itself.
     sync_files(&path)?;
     let database = Arc::new(Database::open(&path, false)?);
     database.set_identity(&shared.identity)?;
@@ -107,7 +111,7 @@ fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> i
     Ok(())
 }
 
-/// Verifies the files and gives the folder its lasting name.
+/// Verifies the snapshot's files and moves its directory to its permanent name.
 fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     check_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
@@ -121,7 +125,8 @@ fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     sync_files(snapshot.path())?;
     failpoint::hit("state.install.before_keep");
     if place.exists() {
-        // The same entry, so the same state. Its folder may be in the middle of being sent: it stays.
+        // An existing snapshot at the same entry has the same state. Keep it, because it may be in the middle of a
+        // transfer.
         return super::manifest::open(&place);
     }
     fs::rename(snapshot.path(), &place)?;
@@ -131,7 +136,8 @@ fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     Ok(SnapshotDir::new(place, manifest, meta, false))
 }
 
-/// Makes a database folder out of a checkpoint's: table files are never changed and can be shared.
+/// Creates a database directory from a checkpoint. Table files are immutable and are hard-linked, and other files are
+/// copied.
 pub(in crate::raft) fn link(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for item in fs::read_dir(from)? {
@@ -157,7 +163,7 @@ fn swap(shared: &Shared, open: Open, state: State, record: AppliedRecord) {
     let replaced = std::mem::replace(&mut *hot, state);
     *shared.record.lock() = record;
     drop(hot);
-    // A million workers take long to be dropped: readers need not wait for that.
+    // Dropping a million workers is slow, so do it after releasing the lock.
     drop(replaced);
     old.database.retire();
     shared.sink.jumped(revision);

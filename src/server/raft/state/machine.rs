@@ -1,21 +1,21 @@
-//! The state machine as openraft drives it: committed entries in, answers and events out.
+//! The state machine that openraft drives. It applies committed entries and produces results and events. All decisions
+//! are made by `registry::apply`, and none may depend on this replica's clock.
 //!
-//! Each entry is applied to memory and its caller answered at once; then its events are published and its revision is
-//! announced. Its rows go to the database with those of later entries, see `Shared::write_rows`: under load most rows change
-//! several times, or come and go, before they are read. Meanwhile further entries are applied. A crash loses nothing: the log
-//! still has the entries, and the database says where to go on.
+//! Each entry is applied in memory and its caller gets the result immediately. Its events are then published and its
+//! revision is announced. Its rows are written to the database later, together with those of other entries (see
+//! `Shared::write_rows`), because under load most rows change several times or are deleted before they are read. More
+//! entries are applied during that write. A crash loses nothing, because the log still has the entries and the database
+//! records where to resume.
 //!
-//! What may take long, such as a session of a thousand workers, is done by `run_blocking` (`raft_runtime.rs`): it takes all
-//! replicas as long, and while none of them attended to the network each would take the leader for dead. For the same reason a
-//! replica that has many entries to catch up with gives its thread back after each few milliseconds.
+//! Slow work, such as opening a session with a thousand workers, runs in `run_blocking` (`raft_runtime.rs`). It takes
+//! equally long on all replicas, and if none of them served the network meanwhile, each would conclude that the leader
+//! is dead. For the same reason, a replica that is catching up yields its thread every few milliseconds.
 //!
-//! Invariants
-//! * Entries are applied in the order of their indices, each once per run of the process.
-//! * What replaced a part of the log is on disk before the state may hold it: else a power cut could leave a state that
-//!   contradicts its log.
-//! * Events are published in revision order, every entry's exactly once, those of blank entries as empty.
-//!
-//! Never here: a decision, or a clock that one could depend on; `registry::apply` decides.
+//! # Invariants
+//! * Entries are applied in index order, each once per run of the process.
+//! * A log truncation is on disk before the entries that replace the truncated ones are applied. Otherwise a power
+//!   failure could leave a state that contradicts its log.
+//! * Each entry's events are published exactly once, in revision order. Blank entries are published with no events.
 
 use std::io;
 use std::sync::Arc;
@@ -39,30 +39,31 @@ use crate::raft::types::{Answer, Entry, LogId, Payload, SnapshotMeta, StoredMemb
 use crate::raft::view::{AppliedEntry, EntryCommands};
 use crate::raft_runtime::run_blocking;
 
-/// Entries applied before they are published: bounds how long callers' reads lag behind their answers.
+/// The maximum number of entries to apply before publishing them. This limits how far reads can lag behind the results
+/// that callers have received.
 pub(crate) const APPLY_CHUNK_ENTRIES: usize = 64;
-/// Events that take long to be published: each may be a line of the log.
+/// The number of events from which publishing counts as blocking work, because each event may write a log line.
 const MANY_EVENTS: usize = 256;
-/// After so long other tasks have their turn: a small part of the time between two heartbeats.
+/// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
 const TURN: Duration = Duration::from_millis(5);
 
-/// Applies what is committed.
+/// The Raft state machine, which applies committed entries to the registry.
 pub struct StateMachine {
     shared: Arc<Shared>,
     log: LogHandle,
     unpublished: Vec<AppliedEntry>,
     marks: Vec<Mark>,
-    /// Writes rows to the database.
+    /// The background task that is writing rows to the database, if any.
     writing: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl StateMachine {
-    /// The state machine over `shared`, beside `log`.
+    /// Creates a state machine that applies the entries of `log` to `shared`.
     pub fn new(shared: Arc<Shared>, log: LogHandle) -> StateMachine {
         StateMachine { shared, log, unpublished: Vec::new(), marks: Vec::new(), writing: None }
     }
 
-    /// Applies one entry to memory. Returns the answers to its commands only if they are awaited here.
+    /// Applies one entry in memory. The results of its commands are returned only if `awaited` is `true`.
     fn step(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
         let id = entry.log_id;
         let (revision, term) = (Revision(id.index), term_of(&id));
@@ -80,7 +81,7 @@ impl StateMachine {
         assert!(last.is_none_or(|last| id.index > last.index), "entries are applied in order, each once");
         match (entry.payload, frame) {
             (EntryPayload::Membership(membership), _) => {
-                // A joint membership is followed by the one that it leads to.
+                // Skip a joint membership, because the final membership always follows it.
                 if let [voters] = membership.get_joint_config().as_slice() {
                     remuda_registry::apply_membership(&mut hot, voters.iter().copied().map(ReplicaId).collect());
                 }
@@ -115,7 +116,8 @@ impl StateMachine {
                 hot.settle_digest();
                 hot.digest()
             };
-            // A mark alone has to settle all that changed since rows were written last.
+            // Without per-entry digests, a mark has to hash everything that changed since rows were last written, which
+            // may be slow.
             if small && of_each_entry { settle() } else { run_blocking(settle) }
         });
         if let Some(digest) = digest.filter(|_| is_mark) {
@@ -129,7 +131,7 @@ impl StateMachine {
         Ok(answer)
     }
 
-    /// Announces what was applied since the last call.
+    /// Publishes the entries that were applied since the last call.
     fn publish(&mut self) {
         let Some(last) = self.unpublished.last() else { return };
         let applied = Applied { revision: last.revision, term: last.term };
@@ -148,8 +150,10 @@ impl StateMachine {
         }
     }
 
-    /// Has what has gathered written to the database, if it is time. The last write must have ended by then: so a disk that hangs
-    /// is noticed as the stall of this state machine, and changes do not gather without bound.
+    /// Starts writing the buffered rows to the database if that is due.
+    ///
+    /// It first waits for the previous write to finish. A hung disk therefore shows up as a stalled state machine, and
+    /// changes cannot accumulate without bound.
     async fn write_rows(&mut self) -> io::Result<()> {
         let is_due = self.shared.rows_are_due();
         if let Some(writing) = self.writing.take_if(|writing| is_due || writing.is_finished()) {
@@ -159,14 +163,15 @@ impl StateMachine {
             let (shared, (taken, are_taken)) = (Arc::clone(&self.shared), oneshot::channel());
             let write = move || shared.write_rows_and(|| drop(taken));
             self.writing = Some(tokio::task::spawn_blocking(write));
-            // Until then it would be time again after the next entry.
+            // Wait until the changes have been taken, or another write would be due after the next entry.
             let _: Result<(), RecvError> = are_taken.await;
         }
         Ok(())
     }
 }
 
-/// For tests: makes a row that no other replica has, as a defect of apply would.
+/// Returns a request that creates a pool only on this replica. Tests use it to simulate a bug that makes the state
+/// diverge.
 fn defect(replica: u64) -> Request {
     let pool = PoolId::from(format!("only-on-{replica}"));
     Request::unmarked(Command::CreatePool { pool, spec: Box::default(), actor: "a defect".into() })
@@ -191,7 +196,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        // What these entries replaced was truncated before they were appended. RocksDB may flush the state at any moment.
+        // RocksDB may flush the state at any time, so any truncation that preceded these entries must be on disk first.
         self.log.truncations_synced().await?;
         let mut turn = Instant::now();
         while let Some((entry, responder)) = entries.try_next().await? {
@@ -213,8 +218,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.write_rows().await
     }
 
-    /// Below the disk reserve no snapshot is begun by policy: it would need space to free space, and a failed one ends the
-    /// replica. The log grows meanwhile. openraft counts a refused one as built, so the guard has it made up for.
+    /// Skips a routine snapshot while free disk space is below the reserve, because building one needs space and a
+    /// failure would stop the replica. The log grows meanwhile. openraft counts a skipped snapshot as built, so the
+    /// disk guard triggers it again later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let needed = self.shared.snapshot_needed.swap(false, Ordering::Relaxed);
         if !force && !needed && self.shared.disk_is_low.load(Ordering::Relaxed) {

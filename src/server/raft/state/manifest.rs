@@ -1,13 +1,11 @@
-//! A snapshot on disk: a folder of files, and the manifest that says what they must be.
+//! A snapshot on disk: a directory of files and the manifest that describes them.
 //!
-//! The manifest is JSON, so that a person with a damaged folder can read it: format version, cluster, entry, and each
-//! file with its length and checksum. It is written last and synced before the folder gets its final name: a folder
-//! named `snap-…` is complete.
+//! The manifest is JSON, so that an operator can inspect a damaged directory. It lists the format version, the cluster,
+//! the last entry, and each file's length and checksum. It is written last and synced before the directory gets its
+//! final name, so a directory named `snap-…` is always complete.
 //!
-//! Invariants
-//! * A folder is removed only when it is superseded and no longer read.
-//!
-//! Never here: how files travel (`net`), how they become a database (`install`).
+//! # Invariants
+//! * A snapshot's directory is deleted only once it has been superseded and has no readers.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -21,25 +19,25 @@ use super::database;
 use super::folder::{Folder, write_atomically};
 use crate::raft::types::SnapshotMeta;
 
-/// The manifest's name in its folder.
+/// The file name of the manifest within a snapshot directory.
 pub const MANIFEST: &str = "MANIFEST.json";
 
 const FORMAT: u32 = 1;
 
-/// Bytes hashed and sent at a time.
+/// The number of bytes of a snapshot file that are hashed or sent at a time.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// What a snapshot folder must hold.
+/// The description of a snapshot's contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Version of this format.
+    /// The version of the manifest format.
     pub format: u32,
     /// The cluster's id; empty before bootstrap.
     pub cluster: String,
-    /// Index of the last entry contained.
+    /// The index of the last entry that the snapshot includes.
     pub revision: u64,
-    /// Its term.
+    /// The term of the last entry that the snapshot includes.
     pub term: u64,
     /// The files, sorted by name.
     pub files: Vec<FileEntry>,
@@ -49,19 +47,19 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileEntry {
-    /// Its name, without folders.
+    /// The file's name, without any directory.
     pub name: String,
-    /// Its length in bytes.
+    /// The file's length in bytes.
     pub length: u64,
-    /// BLAKE3 of its bytes, in hex.
+    /// The BLAKE3 hash of the file, in hexadecimal.
     pub blake3: String,
 }
 
 impl Manifest {
-    /// Describes the files that lie in `path` now.
+    /// Builds a manifest by hashing the files that are currently in `path`.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn describe(path: &Path, cluster: String, revision: u64, term: u64) -> io::Result<Manifest> {
         let mut files = Vec::new();
         for item in fs::read_dir(path)? {
@@ -77,15 +75,15 @@ impl Manifest {
         Ok(Manifest { format: FORMAT, cluster, revision, term, files })
     }
 
-    /// The manifest's bytes.
+    /// Encodes the manifest as JSON.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).expect("a manifest is plain data")
     }
 
-    /// Reads a manifest.
+    /// Decodes a manifest from JSON.
     ///
     /// # Errors
-    /// `InvalidData` if this build does not know it, or a file's name would leave the folder.
+    /// Returns `InvalidData` if the format is unknown or a file name would escape the directory.
     pub fn decode(bytes: &[u8]) -> io::Result<Manifest> {
         let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
         let manifest: Manifest =
@@ -99,10 +97,10 @@ impl Manifest {
         }
     }
 
-    /// Writes the manifest into its folder, synced.
+    /// Writes the manifest into the directory `path` and syncs it.
     ///
     /// # Errors
-    /// Any of the file system.
+    /// Returns any file system error.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         write_atomically(&path.join(MANIFEST), &self.encode())
     }
@@ -123,7 +121,8 @@ impl Manifest {
     }
 }
 
-/// What RocksDB leaves in a folder by merely opening it.
+/// Returns `true` for files that the manifest does not list: the manifest itself, and the lock and log files that
+/// RocksDB creates on opening.
 fn is_litter(name: &str) -> bool {
     name == MANIFEST || name == "LOCK" || name == "LOG" || name.starts_with("LOG.old")
 }
@@ -143,7 +142,7 @@ fn hash(path: &Path) -> io::Result<(u64, String)> {
     }
 }
 
-/// A handle to a snapshot's folder. The last handle to a superseded one removes it.
+/// A shared handle to a snapshot's directory. Dropping the last handle to a superseded snapshot deletes it.
 #[derive(Debug, Clone)]
 pub struct SnapshotDir {
     inner: Arc<Inner>,
@@ -159,31 +158,32 @@ struct Inner {
 }
 
 impl SnapshotDir {
-    /// The snapshot in `path`. One that was received and not yet kept is `temporary`: it goes with its last handle.
+    /// Creates a handle to the snapshot in `path`. A `temporary` snapshot, such as one that was just received, is
+    /// deleted with its last handle.
     pub fn new(path: PathBuf, manifest: Manifest, meta: SnapshotMeta, temporary: bool) -> SnapshotDir {
         let (superseded, damaged) = (AtomicBool::new(temporary), AtomicBool::new(false));
         SnapshotDir { inner: Arc::new(Inner { path, manifest, meta, superseded, damaged }) }
     }
 
-    /// Where it lies.
+    /// Returns the snapshot's directory.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// What it must hold.
+    /// Returns the snapshot's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.inner.manifest
     }
 
-    /// What it claims to openraft, read from its own rows.
+    /// Returns the snapshot's Raft metadata: its last log id and membership.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.inner.meta
     }
 
-    /// Checks the files against the manifest, and what the rows say of themselves against `meta`.
+    /// Checks the files against the manifest, and the metadata stored in the snapshot's database against `meta`.
     ///
     /// # Errors
-    /// What differs, or cannot be read.
+    /// Fails if anything differs or cannot be read.
     pub fn verify(&self) -> io::Result<()> {
         self.manifest().verify(self.path())?;
         let meta = read_meta(self.path())?;
@@ -194,17 +194,17 @@ impl SnapshotDir {
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     }
 
-    /// Says that the files are not what they were: it must not be sent, and another must take its place.
+    /// Marks the snapshot as damaged, so that it is no longer sent and must be replaced.
     pub fn condemn(&self) {
         self.inner.damaged.store(true, Ordering::Release);
     }
 
-    /// Whether it was condemned.
+    /// Returns `true` if the snapshot has been marked as damaged.
     pub fn is_damaged(&self) -> bool {
         self.inner.damaged.load(Ordering::Acquire)
     }
 
-    /// Has the folder removed after its last read.
+    /// Marks the snapshot to be deleted when its last handle is dropped.
     pub fn supersede(&self) {
         self.inner.superseded.store(true, Ordering::Release);
     }
@@ -225,10 +225,10 @@ impl Drop for Inner {
     }
 }
 
-/// The newest snapshot in `folder`; older and unreadable ones are removed.
+/// Returns the newest readable snapshot, and deletes all others.
 ///
 /// # Errors
-/// Any of the file system.
+/// Returns any file system error.
 pub fn newest(folder: &Folder) -> io::Result<Option<SnapshotDir>> {
     let mut newest = None;
     for path in folder.snapshots()? {
@@ -244,20 +244,20 @@ pub fn newest(folder: &Folder) -> io::Result<Option<SnapshotDir>> {
     Ok(newest)
 }
 
-/// Opens a kept snapshot; its meta comes from its own rows.
+/// Opens the stored snapshot at `path`, reading its metadata from its database.
 ///
 /// # Errors
-/// Any of the file system; `InvalidData` where the content is not understood.
+/// Returns any file system error, or `InvalidData` if the content cannot be decoded.
 pub fn open(path: &Path) -> io::Result<SnapshotDir> {
     let manifest = Manifest::decode(&fs::read(path.join(MANIFEST))?)?;
     let meta = read_meta(path)?;
     Ok(SnapshotDir::new(path.to_owned(), manifest, meta, false))
 }
 
-/// What the rows in `path` stand at.
+/// Reads the Raft metadata from the database at `path`.
 ///
 /// # Errors
-/// What RocksDB says.
+/// Returns any RocksDB error.
 pub fn read_meta(path: &Path) -> io::Result<SnapshotMeta> {
     let db = database::open_checkpoint(path)?;
     Ok(database::read_applied(&db)?.meta())

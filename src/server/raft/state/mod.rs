@@ -1,23 +1,23 @@
-//! The replicated state on one replica: the registry in memory, its durable copy, and snapshots of that copy.
+//! The replicated state on one replica: the in-memory registry, its durable copy, and snapshots of that copy.
 //!
 //! ```text
 //!   state/
-//!     CURRENT                     names the database that counts; replaced by rename, the commit point of an install
-//!     db-<n>/                     RocksDB: one column family, no write-ahead log (the raft log is the truth)
-//!     snap-<index>-<term>/        a checkpoint with its MANIFEST.json: what followers far behind are sent
-//!     incoming-<n>/               a snapshot being received;  building-<n>/  one being made: both are litter at start
+//!     CURRENT                     names the current database; replacing it by rename commits an installation
+//!     db-<n>/                     RocksDB: one column family, no write-ahead log (the Raft log is the source of truth)
+//!     snap-<index>-<term>/        a checkpoint with its MANIFEST.json, sent to followers that are far behind
+//!     incoming-<n>/               a snapshot being received; deleted at startup
+//!     building-<n>/               a snapshot being built; deleted at startup
 //! ```
 //!
-//! Memory is what apply changes and single-key reads see. The database follows it each second, and before rows are
-//! read or a snapshot is built, in one write batch that also says which entry it stands at, so that any crash leaves the state as of
-//! some entry; Raft applies the rest again.
+//! Entries are applied in memory, and single-key reads are served from there. The database is updated every second, and
+//! before rows are read or a snapshot is built. Each update is one write batch that also records the last applied
+//! entry, so a crash always leaves the state as of some entry, and Raft applies the rest again.
 //!
-//! Invariants
-//! * The rows of a database are those of the entry its `applied` row names: same batch, one column family.
-//! * A snapshot's meta is read from the checkpoint itself, never from the live database.
-//! * Building and installing exclude each other.
-//!
-//! Never here: what a command means; the network.
+//! # Invariants
+//! * A database's rows reflect exactly the entry named in its `applied` row, because both are written in the same batch
+//!   and column family.
+//! * A snapshot's metadata is read from the checkpoint itself, never from the live database.
+//! * A snapshot is never built while another is being installed.
 
 pub mod archive;
 pub mod checkpoint;

@@ -1,4 +1,4 @@
-//! The server's own rows in the state database: who owns it, and which entry it stands at.
+//! The server's own rows in the state database, which record its owner and the last applied entry.
 //!
 //! Their keys begin with [`SERVER_TAG`], which no table of the registry uses. Each value begins with a format version.
 //!
@@ -6,8 +6,6 @@
 //! applied    1 · last applied (log id) · membership's log id · membership · digest of the registry (16 bytes)
 //! identity   1 · replica u64 · store u128
 //! ```
-//!
-//! Never here: the registry's rows.
 
 use std::io;
 
@@ -19,36 +17,36 @@ use crate::raft::types::{Identity, LogId, SnapshotMeta, StoreId, StoredMembershi
 
 /// First byte of the server's own keys.
 pub const SERVER_TAG: u8 = 0;
-/// The row of [`AppliedRecord`].
+/// The key of the row that holds the [`AppliedRecord`].
 pub const APPLIED_KEY: &[u8] = b"\0applied";
-/// The row of [`Identity`].
+/// The key of the row that holds the [`Identity`].
 pub const IDENTITY_KEY: &[u8] = b"\0identity";
 
 const FORMAT: u8 = 1;
 
-/// The entry that the rows stand at, and what openraft wants to know of it.
+/// The last entry that the database's rows reflect, with the membership and the registry's digest at that entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedRecord {
     /// The last entry applied.
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: StoredMembership,
-    /// Digest of the registry at that entry.
+    /// The digest of the registry after the last applied entry.
     pub digest: Digest,
 }
 
 impl AppliedRecord {
-    /// The row's value.
+    /// Encodes the record as the value of the `applied` row.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = encode_meta(&self.meta());
         out.extend_from_slice(&self.digest.0);
         out
     }
 
-    /// Reads the row's value.
+    /// Decodes the value of the `applied` row.
     ///
     /// # Errors
-    /// `InvalidData` if this build does not know the bytes.
+    /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut input = Bytes::copy_from_slice(bytes);
         let meta = take_meta(&mut input).map_err(invalid)?;
@@ -58,18 +56,18 @@ impl AppliedRecord {
         Ok(Self { last_applied: meta.last_log_id, membership: meta.last_membership, digest: Digest(digest) })
     }
 
-    /// What a snapshot at this entry claims.
+    /// Returns the Raft metadata for a snapshot taken at this entry.
     pub fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
     }
 
-    /// The index of the last entry applied; zero before any.
+    /// Returns the index of the last applied entry, or 0 if there is none.
     pub fn revision(&self) -> u64 {
         self.last_applied.map_or(0, |id| id.index)
     }
 }
 
-/// The bytes of a snapshot's meta, as in the `applied` row and on the wire.
+/// Encodes a snapshot's metadata, as used in the `applied` row and on the wire.
 pub fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
     let mut out = vec![FORMAT];
     put_log_id(&mut out, meta.last_log_id.as_ref());
@@ -78,10 +76,10 @@ pub fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
     out
 }
 
-/// Reads what [`encode_meta`] wrote.
+/// Decodes snapshot metadata written by [`encode_meta`].
 ///
 /// # Errors
-/// `InvalidData` if this build does not know the bytes.
+/// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_meta(bytes: &Bytes) -> io::Result<SnapshotMeta> {
     let mut input = bytes.clone();
     let meta = take_meta(&mut input).map_err(invalid)?;
@@ -97,7 +95,7 @@ fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     Ok(SnapshotMeta { last_log_id, last_membership })
 }
 
-/// The bytes of the identity row.
+/// Encodes the identity row.
 pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     let mut out = vec![FORMAT];
     out.extend_from_slice(&identity.replica.to_le_bytes());
@@ -105,10 +103,10 @@ pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     out
 }
 
-/// Reads the identity row.
+/// Decodes the identity row.
 ///
 /// # Errors
-/// `InvalidData` if this build does not know the bytes.
+/// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_identity(bytes: &[u8]) -> io::Result<Identity> {
     let mut input = Bytes::copy_from_slice(bytes);
     check_format(&mut input).map_err(invalid)?;

@@ -1,14 +1,14 @@
-//! Reads of the durable copy as it stood at one revision: for lists, old events, and what is not in memory.
+//! Consistent reads of the state database at one revision, for listings, past events and other data that is not in
+//! memory.
 //!
-//! A RocksDB snapshot borrows its database, so one thread per open database owns both: it holds every snapshot that is
-//! in use, and runs their reads one after another. A page of rows is short work, and Tokio's workers never wait for a disk.
+//! A RocksDB snapshot borrows its database, so one thread per open database owns both. It holds every snapshot that is
+//! in use and runs their reads one at a time. Reading a page of rows is quick, and Tokio's workers never wait for the
+//! disk.
 //!
-//! Invariants
-//! * All reads of one [`Rows`] see the same revision, and `revision()` names it.
+//! # Invariants
+//! * All reads through one [`Rows`] see the revision that `revision()` returns.
 //! * A snapshot lives no longer than the call or the [`Rows`] that it was taken for.
-//! * When the last handle to a replaced database is gone its thread ends, and its folder with it.
-//!
-//! Never here: what rows mean; which pages are kept, for how long (the services).
+//! * When the last handle to a replaced database is dropped, its thread exits and its directory is deleted.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,7 +29,7 @@ use super::record::{APPLIED_KEY, AppliedRecord};
 pub type Row = (Vec<u8>, Vec<u8>);
 
 enum RowRequest {
-    /// Take a snapshot under this number and say which revision it is of.
+    /// Takes a RocksDB snapshot with this id and replies with its revision.
     Take(u64, oneshot::Sender<io::Result<Revision>>),
     Get(u64, Vec<u8>, oneshot::Sender<io::Result<Option<Vec<u8>>>>),
     Scan(u64, Range, oneshot::Sender<io::Result<Vec<Row>>>),
@@ -42,11 +42,11 @@ struct Range {
     limit: usize,
 }
 
-/// How many threads of this process still have their database.
+/// The number of reader threads in this process that still hold their database.
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// One of them, until this is dropped.
+/// A guard that counts a reader thread as running until it is dropped.
 struct Running;
 
 impl Running {
@@ -63,13 +63,15 @@ impl Drop for Running {
     }
 }
 
-/// Waits until all these threads have let go of their databases, for this long at most. Such a thread is mostly the last to have
-/// one, and closes it after all tasks have ended. RocksDB aborts a process that ends meanwhile.
+/// Waits up to `limit` for all reader threads to release their databases.
+///
+/// A reader thread usually holds the last handle and closes the database after all tasks have ended. RocksDB aborts the
+/// process if it exits during that close.
 pub fn wait_until_closed(limit: Duration) {
     ENDED.wait_while_for(&mut RUNNING.lock(), |running| *running > 0, limit);
 }
 
-/// Takes snapshots of one open database.
+/// A handle to the thread that takes and reads snapshots of one open database.
 #[derive(Clone)]
 pub struct RowReader {
     requests: mpsc::Sender<RowRequest>,
@@ -80,7 +82,7 @@ impl RowReader {
     /// Starts the thread that reads `database`.
     ///
     /// # Errors
-    /// When no thread can be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start(database: Arc<Database>) -> io::Result<RowReader> {
         let (requests, queue) = mpsc::channel();
         let running = Running::begin();
@@ -92,51 +94,52 @@ impl RowReader {
         Ok(RowReader { requests, next: Arc::new(AtomicU64::new(1)) })
     }
 
-    /// A view of all rows as they are now.
+    /// Returns a consistent view of all current rows.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub async fn take(&self) -> io::Result<Rows> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        // Made before it is asked for: a caller that gives up waiting, or gets an error, releases what was taken meanwhile.
+        // Create the guard before sending the request, so that the snapshot is released even if the caller is cancelled
+        // or gets an error.
         let held = Held { number, requests: self.requests.clone() };
         let revision = ask(&self.requests, |reply| RowRequest::Take(number, reply)).await?;
         Ok(Rows { held: Arc::new(held), revision })
     }
 }
 
-/// The rows at one revision. Cheap to clone; keeps disk space that compaction would free, so keep it for long only on
-/// purpose.
+/// A view of the database's rows at one revision. It is cheap to clone, but prevents compaction from freeing disk
+/// space, so avoid holding it longer than necessary.
 #[derive(Clone)]
 pub struct Rows {
     held: Arc<Held>,
     revision: Revision,
 }
 
-/// A snapshot that the thread holds, or will once it comes to it; released when this is dropped.
+/// A guard that releases a snapshot on the reader thread when it is dropped.
 struct Held {
     number: u64,
     requests: mpsc::Sender<RowRequest>,
 }
 
 impl Rows {
-    /// The revision that all reads see.
+    /// Returns the revision that all reads through this view see.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The value of one row.
+    /// Returns the value of the row `key`, or `None` if it does not exist.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub async fn get(&self, key: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
         ask(&self.held.requests, |reply| RowRequest::Get(self.held.number, key, reply)).await
     }
 
-    /// At most `limit` rows with `from <= key < until`, in the order of their keys.
+    /// Returns up to `limit` rows with `from <= key < until`, in key order.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub async fn scan(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
         ask(&self.held.requests, |reply| RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)).await
     }
@@ -144,7 +147,7 @@ impl Rows {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // The thread may have ended with its process; nothing is held then.
+        // The send fails only if the thread has exited, in which case there is nothing to release.
         let _ = self.requests.send(RowRequest::Release(self.number));
     }
 }
@@ -162,7 +165,7 @@ async fn ask<T>(
 fn serve(database: &Database, queue: &mpsc::Receiver<RowRequest>) {
     let db = database.db();
     let mut held: HashMap<u64, Snapshot<'_>> = HashMap::new();
-    // A reader that was dropped meanwhile does not hear its answer; that is fine.
+    // Errors from sending replies are ignored, because they only mean that the caller has stopped waiting.
     for request in queue {
         match request {
             RowRequest::Take(number, reply) => {
@@ -236,14 +239,14 @@ mod tests {
         let held = || database.db().property_int_value("rocksdb.num-snapshots").unwrap().unwrap();
         for _ in 0..20 {
             let mut take = Box::pin(reader.take());
-            // Asked for; an answer is never looked at.
+            // Poll once to send the request, then drop the future without reading the reply.
             let _ = futures_util::poll!(&mut take);
             drop(take);
         }
         let rows = reader.take().await.unwrap();
         assert_eq!(held(), 1, "requests are done in order: the others were released before");
         drop(rows);
-        // Another request's answer comes after the release.
+        // The reply to another request arrives only after the release has been processed.
         drop(reader.take().await.unwrap());
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while held() > 0 {

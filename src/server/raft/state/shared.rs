@@ -1,10 +1,11 @@
-//! What the state machine shares with readers: the registry in memory, the open database, how far both are.
+//! The state that the state machine shares with readers: the in-memory registry, the open database, and the progress of
+//! each.
 //!
-//! Invariants
-//! * `applied` is moved after memory holds the entry, and rows are read only after what memory has was written: so a
-//!   caller that waited for a revision finds it in either.
+//! # Invariants
+//! * `applied` advances only after an entry is in memory, and pending changes are written before rows are read. A
+//!   caller that has waited for a revision therefore finds it in both places.
 //! * Only the state machine changes the registry.
-//! * Batches reach the database in the order in which they were taken, each with the entry that it ends at.
+//! * Batches reach the database in the order in which they were taken, each with a record of its last entry.
 
 use std::io;
 use std::sync::Arc;
@@ -27,21 +28,21 @@ use crate::raft::types::{Identity, LogId, Membership};
 use crate::raft::view::Sink;
 use crate::raft_runtime::run_blocking;
 
-/// How far this replica has applied.
+/// The last entry that this replica has applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The last entry applied; zero before any.
+    /// The revision of the last applied entry, or 0 if there is none.
     pub revision: Revision,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: u64,
 }
 
-/// The digest of this replica at a mark.
+/// This replica's state digest at a *mark*, an entry at which the replicas compare their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// The entry that is the mark.
+    /// The revision of the mark.
     pub revision: Revision,
-    /// The state's digest after it.
+    /// The digest of the state after the mark was applied.
     pub digest: Digest,
 }
 
@@ -49,43 +50,45 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// How many changed rows are buffered under load before they are written: a few MB at least, tens of MB at most. If busy
-    /// replicas buffer few, they write rows that soon change again or go, and all do so at the same moment.
+    /// The range for the number of changed rows that are buffered before a write, which is between a few MB and tens of
+    /// MB. With fewer, busy replicas would all simultaneously write rows that soon change again or are deleted.
     pub(super) const CHANGES: RangeInclusive<usize> = 16_384..=100_000;
-    /// Within these bounds, as many are kept as can be taken in this time: apply and reads wait meanwhile. Rows of a million workers
-    /// take longer than those of a few thousand, most of which are in the processor's cache.
+    /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
+    /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
+    /// fit in the CPU cache.
     pub(super) const TAKING: Duration = Duration::from_millis(10);
-    /// For how long: most requests' outcomes are forgotten by then, and most short returns are over. What is not written is
-    /// applied again after a crash, which takes less than the time for which it was kept.
+    /// The longest time for which changes are buffered. By then, most request results have been dropped and most short
+    /// returns have finished. Unwritten changes are applied again after a crash, which takes less time than this.
     pub(super) const KEPT: Duration = Duration::from_secs(1);
 }
 
-/// How far the database is.
+/// The progress of writes to the state database.
 pub(super) struct DatabaseProgress {
-    /// The last entry whose rows it has.
+    /// The last entry whose rows have been written.
     last: Option<LogId>,
-    /// A batch was lost: no later one may follow it.
+    /// Whether a write has failed. No later batch may be written after that.
     failed: bool,
-    /// Memory for the changes after the next.
+    /// An empty buffer to reuse for future changes.
     spare: Changes,
 }
 
-/// The state of one replica.
+/// The replicated state of one replica, shared between the state machine and its readers.
 pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
     pub(super) hot: RwLock<State>,
-    /// What `hot` stands at; changed only under its lock. Its digest is set when it is written.
+    /// The last entry applied to `registry`. It changes only under that lock, and its digest is updated when rows are
+    /// written.
     pub(super) record: Mutex<AppliedRecord>,
-    /// Held while rows go from `hot` to the database.
+    /// The progress of the database. The lock is held while rows are written from `registry` to the database.
     pub(super) written: Mutex<DatabaseProgress>,
-    /// When rows were taken for the database last.
+    /// The time at which changes were last collected for the database.
     taken_at: Mutex<Instant>,
-    /// Changes of rows kept from the database.
+    /// The number of buffered row changes at which a write is due.
     kept: AtomicUsize,
-    /// Writes of rows that have begun.
+    /// The number of database writes that have started.
     writes_begun: AtomicU64,
-    /// Those that have succeeded.
+    /// The number of database writes that have succeeded.
     writes_done: AtomicU64,
     pub(super) open: RwLock<Open>,
     pub(super) applied: watch::Sender<Applied>,
@@ -95,26 +98,26 @@ pub struct Shared {
     pub(super) snapshots: tokio::sync::Mutex<()>,
     /// The newest complete snapshot on disk.
     pub(crate) newest: Mutex<Option<SnapshotDir>>,
-    /// Since when a snapshot has been being installed, if one is.
+    /// The start time of the snapshot installation in progress, if any.
     pub(crate) installing: Mutex<Option<Instant>>,
-    /// Notified when the newest snapshot is of no use, or one was refused: another must be built.
+    /// Notified when a new snapshot must be built, because the newest one is unusable or a build was skipped.
     pub(crate) rebuild: Arc<Notify>,
-    /// The next snapshot is built also while the disk is low: no follower could be caught up without it.
+    /// Whether the next snapshot must be built even if disk space is low, because followers cannot catch up without it.
     pub(crate) snapshot_needed: AtomicBool,
-    /// One was refused because the disk is low.
+    /// Whether a snapshot build was skipped because disk space was low.
     pub(crate) snapshot_refused: AtomicBool,
-    /// Held while a snapshot is received: one at a time, each may be as large as the disk has room for.
+    /// Held while a snapshot is being received. Only one is received at a time, because each may fill the disk.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Below the disk reserve.
+    /// Whether free disk space is below the reserve.
     pub(crate) disk_is_low: AtomicBool,
-    /// Each entry is published with the registry's digest after it, not only digest marks.
+    /// Whether to publish the registry's digest with every entry, instead of only with digest marks.
     pub(crate) entry_digests: AtomicBool,
-    /// Numbers the folders of snapshots in the making, within this run of the process.
+    /// A counter for naming temporary snapshot directories within this run of the process.
     pub(super) attempts: AtomicU64,
     pub(super) metrics: RaftMetrics,
 }
 
-/// The database that counts.
+/// The current state database and its reader thread.
 pub(super) struct Open {
     pub(super) number: u64,
     pub(super) database: Arc<Database>,
@@ -128,10 +131,10 @@ impl Open {
 }
 
 impl Shared {
-    /// Opens the state in `folder`: loads the database that counts, checks its digest, sweeps litter.
+    /// Opens the state directory: deletes the leftovers of a crash, loads the current database and verifies its digest.
     ///
     /// # Errors
-    /// Where the folder is not that of `identity`, or does not hold what it should.
+    /// Fails if the directory does not belong to `identity` or is damaged.
     pub fn open(
         folder: Folder,
         identity: Identity,
@@ -188,55 +191,57 @@ impl Shared {
         Ok(Arc::new(shared))
     }
 
-    /// Closes a state that no other task uses, and waits until its files are closed.
+    /// Closes the state and waits until its files are closed. No other task may still be using it.
     pub fn close(self: Arc<Self>) {
         let mut database = Arc::clone(&self.open.read().database);
         drop(self);
-        // The thread that reads its rows has it too, and ends now.
+        // The reader thread also holds the database, and exits now that its channel is closed.
         while let Err(used) = Arc::try_unwrap(database) {
             database = used;
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Looks at the registry. Apply waits meanwhile: look at single keys only.
+    /// Reads the in-memory registry. This blocks the application of entries, so use it only for lookups of single keys.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.hot.read())
     }
 
-    /// As [`Shared::read`], for tasks of Raft's runtime: while apply has the registry, its thread does other things.
+    /// Like [`Shared::read`], but for tasks on Raft's runtime. Other tasks keep running while this waits for the lock.
     pub(crate) fn read_blocking<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         let hot = self.hot.try_read().unwrap_or_else(|| run_blocking(|| self.hot.read()));
         look(&hot)
     }
 
-    /// The registry, to be changed. While it is read, which takes long if the kernel has stopped the reader's thread, Raft's
-    /// thread runs other tasks.
+    /// Locks the registry for writing. Other tasks on Raft's runtime keep running while this waits for readers, which
+    /// can take long if a reader's thread is descheduled.
     pub(super) fn change(&self) -> RwLockWriteGuard<'_, State> {
         self.hot.try_write().unwrap_or_else(|| run_blocking(|| self.hot.write()))
     }
 
-    /// The last entry applied to memory, and the registry's digest after it.
+    /// Returns the revision last applied in memory and the registry's digest at that revision.
     pub fn standing(&self) -> (Revision, Digest) {
         let hot = self.hot.read();
         (Revision(self.record.lock().revision()), hot.digest())
     }
 
-    /// Whether the state machine should have rows written now.
+    /// Returns `true` if the buffered changes should now be written to the database.
     pub(super) fn rows_are_due(&self) -> bool {
         self.taken_at.lock().elapsed() >= limits::KEPT
             || self.read_blocking(State::changes_count) >= self.kept.load(Ordering::Relaxed)
     }
 
-    /// Writes to the database, in one batch, what changed in memory since the last call.
+    /// Writes all in-memory changes since the last call to the database, as one batch.
     ///
     /// # Errors
-    /// What RocksDB says. The replica must then stop: the state machine, which writes at least as often, hears it too.
+    /// Returns any RocksDB error, after which the replica must stop. All later writes fail too, so the state machine
+    /// notices the failure.
     pub(super) fn write_rows(&self) -> io::Result<()> {
         self.write_rows_and(|| ())
     }
 
-    /// As [`Shared::write_rows`]. `go_on` is called when memory may change again.
+    /// Like [`Shared::write_rows`], but calls `on_taken` as soon as the changes have been collected and the registry
+    /// may change again.
     pub(super) fn write_rows_and(&self, go_on: impl FnOnce()) -> io::Result<()> {
         let mut written = self.written.lock();
         if written.failed {
@@ -265,53 +270,54 @@ impl Shared {
         done
     }
 
-    /// Writes of rows, for the guard: where nothing is to be applied, the state machine does not notice that one hangs or has failed.
+    /// Returns the numbers of started and completed database writes. The stall guard needs them, because an idle state
+    /// machine does not notice a write that hangs or fails.
     pub(crate) fn row_writes(&self) -> Progress {
         let [submitted, done] = [&self.writes_begun, &self.writes_done].map(|count| count.load(Ordering::Relaxed));
         Progress { submitted, done }
     }
 
-    /// Makes everything that was applied durable, so that the next start has nothing to apply again.
+    /// Makes all applied entries durable, so that the next start does not have to apply them again.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub fn save(&self) -> io::Result<()> {
         self.write_rows()?;
         let database = Arc::clone(&self.open.read().database);
         database.flush()
     }
 
-    /// The last membership applied.
+    /// Returns the last applied membership.
     pub fn membership(&self) -> Membership {
         self.record.lock().membership.membership().clone()
     }
 
-    /// The rows as they are now.
+    /// Returns a view of the current rows, after writing any buffered changes.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub async fn rows(self: &Arc<Self>) -> io::Result<Rows> {
         let last = self.record.lock().last_applied;
         if self.written.try_lock().is_none_or(|written| written.last < last) {
             let shared = Arc::clone(self);
-            // A disk that does not follow must not keep the runtime's threads.
+            // A slow disk must not block the runtime's threads.
             tokio::task::spawn_blocking(move || shared.write_rows()).await.map_err(io::Error::other)??;
         }
         let reader = self.open.read().reader.clone();
         reader.take().await
     }
 
-    /// How far this replica has applied.
+    /// Subscribes to the last revision that this replica has applied.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
     }
 
-    /// Figures of replication.
+    /// Returns the replication metrics.
     pub fn metrics(&self) -> &RaftMetrics {
         &self.metrics
     }
 
-    /// The folder for the next snapshot to be received.
+    /// Returns a new directory path for receiving a snapshot.
     pub fn next_incoming(&self) -> std::path::PathBuf {
         self.folder.incoming(self.next_attempt())
     }
@@ -321,13 +327,13 @@ impl Shared {
     }
 }
 
-/// How many changes to keep from the database after so many took so long to take.
+/// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
 fn changes_to_keep(taken: usize, took: Duration) -> usize {
     let in_time = taken as f64 * limits::TAKING.as_secs_f64() / took.as_secs_f64();
     (in_time as usize).clamp(*limits::CHANGES.start(), *limits::CHANGES.end())
 }
 
-/// The cluster's id; empty before bootstrap.
+/// Returns the cluster id, or an empty string before bootstrap.
 pub(in crate::raft) fn cluster_of(state: &State) -> String {
     state.cluster().map_or_else(String::new, |cluster| cluster.to_string())
 }
@@ -400,7 +406,7 @@ mod tests {
         let (_guard, _log, mut machine, shared) = fresh();
         let good = Arc::clone(&shared.open.read().database);
         shared.open.write().database = Arc::new(Database::frozen(good.path()).unwrap());
-        // On a slow machine it is time for the state machine itself to write.
+        // Ignore the result, because on a slow machine the state machine may attempt the failing write itself.
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 1), None))])).await);
         shared.write_rows().unwrap_err();
         shared.open.write().database = Arc::clone(&good);
