@@ -86,7 +86,7 @@ pub enum StartError {
     },
     /// Another process is running with a copy of this replica's data.
     #[error(
-        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data folders is a \
+        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data directories is a \
          copy of the other, and both would vote"
     )]
     Duplicated {
@@ -96,7 +96,7 @@ pub enum StartError {
         endpoint: String,
     },
     /// This replica has been removed from the cluster.
-    #[error("REPLICA_REMOVED: {0}. At its next start it sets its data aside, and waits until it is added")]
+    #[error("REPLICA_REMOVED: {0}. At its next start, this replica moves its data aside and waits until it is added again")]
     Removed(String),
     /// The Raft settings are inconsistent.
     #[error("settings: {0}")]

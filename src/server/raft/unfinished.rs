@@ -71,11 +71,11 @@ pub(super) struct UnfinishedFolder {
 impl UnfinishedFolder {
     /// Starts a new directory with an empty log, after deleting the leftovers of any earlier attempt.
     pub(super) fn begin(root: &Path, origin: Origin, identity: Identity) -> Result<Self, DataDirError> {
-        sync_names(root).map_err(io_error("sync the folders around the data folder"))?;
-        remove_unfinished(root).map_err(io_error("remove an unfinished data folder"))?;
+        sync_names(root).map_err(io_error("sync the parents of the data directory"))?;
+        remove_unfinished(root).map_err(io_error("remove an unfinished data directory"))?;
         let folder = Self { root: root.to_owned(), path: origin.path(root), identity };
-        fs::create_dir_all(folder.state().root()).map_err(io_error("make the state folder"))?;
-        LogStore::create(&folder.log(), identity).map_err(io_error("make the log"))?;
+        fs::create_dir_all(folder.state().root()).map_err(io_error("create the state directory"))?;
+        LogStore::create(&folder.log(), identity).map_err(io_error("create the Raft log"))?;
         failpoint::hit("identity.after_log");
         Ok(folder)
     }
@@ -114,11 +114,11 @@ impl UnfinishedFolder {
 
     /// Moves the completed directory to its final name.
     pub(super) fn move_into_place(&self) -> Result<(), DataDirError> {
-        put_into_place(&self.root, &self.path).map_err(io_error("move the data folder into place"))?;
+        put_into_place(&self.root, &self.path).map_err(io_error("move the data directory into place"))?;
         // Log an absolute path, because the settings may give one that is relative to the working directory.
         let folder = self.root.canonicalize().unwrap_or_else(|_| self.root.clone());
         let (folder, replica, store) = (folder.display(), self.identity.replica, self.identity.store);
-        tracing::info!(%folder, replica, %store, "created a data folder");
+        tracing::info!(%folder, replica, %store, "created a data directory");
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl UnfinishedFolder {
     /// into place.
     pub(super) fn take_place(self) -> Result<(), DataDirError> {
         let (place, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
-        fs::rename(&place, &aside).map_err(io_error("set the data folder aside"))?;
+        fs::rename(&place, &aside).map_err(io_error("set the data directory aside"))?;
         let moved = self.move_into_place();
         if moved.is_err() && self.path.exists() && fs::rename(&aside, &place).is_err() {
             // Neither directory is in place, so keep this one for the next start.
@@ -144,7 +144,7 @@ impl Drop for UnfinishedFolder {
         if self.path.exists()
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove an unfinished data folder");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove an unfinished data directory");
         }
     }
 }

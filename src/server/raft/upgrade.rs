@@ -58,7 +58,7 @@ impl Node {
         let answer = tokio::time::timeout(limits::ANSWER, call).await.map_err(|_| "no answer in time".to_owned())?;
         let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
         if answer.store_id != store_id {
-            return Err(format!("store {} answers at its address", answer.store_id));
+            return Err(format!("a different replica (store {}) answers at its address", answer.store_id));
         }
         Ok(answer.feature_level_max.max(FEATURE_LEVEL_FIRST))
     }

@@ -102,16 +102,16 @@ pub enum ReadError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// This replica is not the leader.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The requested successor is not a voter. Nothing was changed.
     #[error("replica {0} is not a voting member")]
     NoVoter(u64),
     /// The requested successor does not respond. Nothing was changed.
-    #[error("replica {0} does not answer, so this one goes on leading")]
+    #[error("replica {0} does not answer, so this replica remains the leader")]
     Silent(u64),
     /// A different replica than the requested one became the leader.
-    #[error("replica {leader} leads now, and not replica {wanted}")]
+    #[error("replica {leader} became the leader instead of replica {wanted}")]
     Another {
         /// The requested successor.
         wanted: u64,

@@ -64,7 +64,7 @@ impl<R: Read> Archive<R> {
     /// Returns `InvalidData` if the input is not a backup or is damaged.
     pub fn open(mut input: R) -> io::Result<Archive<R>> {
         let mut first = [0; BLOCK];
-        let foreign = || invalid("this is no backup of Remuda. If it is compressed, unpack it first".to_owned());
+        let foreign = || invalid("this is not a Remuda backup. If it is compressed, unpack it first".to_owned());
         input.read_exact(&mut first).map_err(|error| if is_cut(&error) { foreign() } else { error })?;
         let digits = std::str::from_utf8(&first[124..135]).ok();
         let length = digits.and_then(|digits| u64::from_str_radix(digits, 8).ok()).ok_or_else(foreign)?;
@@ -111,7 +111,7 @@ impl<R: Read> Archive<R> {
         self.input.read_exact(&mut end).map_err(name_cut)?;
         // No data may follow the end marker.
         if end != END || self.input.read(&mut [0])? > 0 {
-            return Err(invalid("the backup is damaged: it goes on after its last file".to_owned()));
+            return Err(invalid("the backup is damaged: it has extra data after its last file".to_owned()));
         }
         Ok(self.manifest)
     }
@@ -294,9 +294,9 @@ mod tests {
             }
         }
         let error = Archive::open(Zeros(0)).unwrap_err();
-        assert!(error.to_string().contains("no backup of Remuda"), "{error}");
+        assert!(error.to_string().contains("not a Remuda backup"), "{error}");
         for foreign in [&b""[..], b"text", &[0x1f, 0x8b, 8, 0].repeat(BLOCK), &header("a", 5).unwrap()] {
-            assert!(refusal(foreign).contains("no backup of Remuda"));
+            assert!(refusal(foreign).contains("not a Remuda backup"));
         }
     }
 
@@ -319,7 +319,7 @@ mod tests {
             bytes[at] ^= 1;
         }
         bytes.push(0);
-        assert!(refusal(&bytes).contains("goes on after its last file"));
+        assert!(refusal(&bytes).contains("extra data after its last file"));
     }
 
     #[test]

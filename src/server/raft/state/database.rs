@@ -123,7 +123,7 @@ impl Database {
         // Preallocate the batch, because growing it row by row would repeatedly copy it and fault in new pages.
         let mut batch = WriteBatch::with_capacity_bytes(bytes + LAST_BYTES);
         for (key, value) in rows {
-            debug_assert_ne!(key.first(), Some(&SERVER_TAG), "the registry keeps off the server's rows");
+            debug_assert_ne!(key.first(), Some(&SERVER_TAG), "the registry must not write the server's rows");
             match value {
                 Some(value) => batch.put(key, value),
                 None => batch.delete(key),

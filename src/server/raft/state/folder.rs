@@ -166,6 +166,6 @@ mod tests {
         assert!(!folder.database(1).exists() && !folder.incoming(1).exists() && !folder.building(9).exists());
         assert_eq!(folder.snapshots().unwrap(), [folder.snapshot(&log_id(1, 10)), folder.snapshot(&log_id(2, 7))]);
         fs::write(folder.root().join(POINTER), "db-x").unwrap();
-        assert!(folder.current().is_err(), "a damaged pointer is not taken for a fresh folder");
+        assert!(folder.current().is_err(), "a damaged pointer is not mistaken for a new directory");
     }
 }

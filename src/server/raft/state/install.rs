@@ -73,7 +73,7 @@ pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()>
 fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     let (ours, theirs) = (shared.read(cluster_of), &snapshot.manifest().cluster);
     if !ours.is_empty() && *theirs != ours {
-        return Err(invalid(format!("the snapshot is of cluster `{theirs}`, this is `{ours}`")));
+        return Err(invalid(format!("the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`")));
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
 fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let started = Instant::now();
     if snapshot.meta() != meta {
-        return Err(invalid(format!("the snapshot stands at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
+        return Err(invalid(format!("the snapshot ends at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
     }
     let kept = keep(shared, snapshot)?;
     let number = shared.open.read().number + 1;
@@ -97,7 +97,7 @@ fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> i
     database.set_identity(&shared.identity)?;
     let (state, record) = database.load()?;
     if record.meta() != *meta {
-        return Err(invalid("the database differs from the snapshot's meta".to_owned()));
+        return Err(invalid("the database does not match the snapshot's metadata".to_owned()));
     }
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.before_switch");
@@ -116,7 +116,7 @@ fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     check_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
     manifest.verify(snapshot.path())?;
-    let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot is of nothing".to_owned()))?;
+    let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot contains no log entries".to_owned()))?;
     let place = shared.folder.snapshot(&id);
     if place == snapshot.path() {
         return Ok(snapshot);

@@ -92,7 +92,7 @@ impl Manifest {
             return Err(invalid(format!("{MANIFEST}: format {} is unknown", manifest.format)));
         }
         match manifest.files.iter().find(|file| file.name.contains('/') || file.name.starts_with('.')) {
-            Some(file) => Err(invalid(format!("{MANIFEST}: file name `{}`", file.name))),
+            Some(file) => Err(invalid(format!("{MANIFEST}: invalid file name `{}`", file.name))),
             None => Ok(manifest),
         }
     }
@@ -113,7 +113,7 @@ impl Manifest {
         for file in &self.files {
             let found = hash(&path.join(&file.name))?;
             if found != (file.length, file.blake3.clone()) {
-                let text = format!("snapshot file {} has {} bytes, hash {}", file.name, found.0, found.1);
+                let text = format!("snapshot file {} does not match the manifest: it has {} bytes and hash {}", file.name, found.0, found.1);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
@@ -190,7 +190,7 @@ impl SnapshotDir {
         if meta == *self.meta() {
             return Ok(());
         }
-        let text = format!("the snapshot's rows stand at {:?}, not {:?}", meta.last_log_id, self.meta().last_log_id);
+        let text = format!("the snapshot's database ends at {:?}, not {:?}", meta.last_log_id, self.meta().last_log_id);
         Err(io::Error::new(io::ErrorKind::InvalidData, text))
     }
 

@@ -157,7 +157,7 @@ async fn ask<T>(
     request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> RowRequest,
 ) -> io::Result<T> {
     let (reply, answer) = oneshot::channel();
-    let gone = || io::Error::other("the reader of the state database has ended");
+    let gone = || io::Error::other("the reader thread of the state database has exited");
     requests.send(request(reply)).map_err(|_| gone())?;
     answer.await.map_err(|_| gone())?
 }

@@ -142,12 +142,12 @@ impl Shared {
         marks: mpsc::UnboundedSender<Mark>,
     ) -> io::Result<Arc<Shared>> {
         let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-        let number = folder.current()?.ok_or_else(|| invalid("the state folder names no database".to_owned()))?;
+        let number = folder.current()?.ok_or_else(|| invalid("the state directory has no current database".to_owned()))?;
         folder.sweep(number)?;
         let database = Arc::new(Database::open(&folder.database(number), false)?);
         match database.identity()? {
             Some(found) if found == identity => {}
-            found => return Err(invalid(format!("the state belongs to {found:?}, the folder to {identity:?}"))),
+            found => return Err(invalid(format!("the state belongs to {found:?}, but the directory belongs to {identity:?}"))),
         }
         let (state, record) = database.load()?;
         let applied = Applied {
@@ -358,7 +358,7 @@ mod tests {
         *shared.taken_at.lock() -= limits::KEPT;
         assert!(apply(2).is_err(), "a write that hangs would go unnoticed");
         drop(writing);
-        apply(3).expect("the disk is well again").unwrap();
+        apply(3).expect("the disk has recovered").unwrap();
     }
 
     #[test]
