@@ -150,11 +150,11 @@ impl Node {
         let slot = Slot::default();
         let (stop_serving, stopping) = mpsc::channel(1);
         let service = Service::new(Arc::clone(&me), Arc::clone(&slot));
-        let server = Server { stop: Some(stop_serving.clone()) };
+        let server = PeerServerGuard { stop: Some(stop_serving.clone()) };
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
         let founders = founders(&settings);
-        let run_discovery = RoleResolver {
+        let resolver = RoleResolver {
             settings: &settings,
             hooks: &hooks,
             marks: &marks,
@@ -162,7 +162,7 @@ impl Node {
             me: &me,
             channels: &channels,
         };
-        let (opened, members) = run_discovery.find_role(folder).await?;
+        let (opened, members) = resolver.find_role(folder).await?;
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
         let parties = Arc::new(Parties::new(me.identity, PeerAddresses::new(&me, founders.endpoints)));
@@ -215,17 +215,17 @@ impl Node {
 }
 
 /// A guard that shuts down the peer service if the start fails or is cancelled.
-struct Server {
+struct PeerServerGuard {
     stop: Option<mpsc::Sender<()>>,
 }
 
-impl Server {
+impl PeerServerGuard {
     fn keep(mut self) {
         self.stop = None;
     }
 }
 
-impl Drop for Server {
+impl Drop for PeerServerGuard {
     fn drop(&mut self) {
         if let Some(stop) = &self.stop {
             // The server may already have exited.
