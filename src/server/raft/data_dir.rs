@@ -28,7 +28,7 @@ use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::unfinished::{Origin, REPLICA_DIR, UnfinishedFolder, end_recovery, remove_unfinished};
+use super::unfinished::{Origin, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
@@ -247,7 +247,7 @@ pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
         Err(fs::TryLockError::Error(error)) => return Err(io_error("lock the data directory")(error)),
     }
     let lock = LockedFile(lock);
-    end_recovery(root).map_err(io_error("finish an interrupted recovery"))?;
+    finish_interrupted_recovery(root).map_err(io_error("finish an interrupted recovery"))?;
     Ok(lock)
 }
 
@@ -292,7 +292,7 @@ fn new_identity(configured: Option<ReplicaId>) -> Identity {
 
 /// Creates the files of an empty replica under `root`.
 fn create(root: &Path, identity: Identity) -> Result<(), DataDirError> {
-    let unfinished = UnfinishedFolder::begin(root, Origin::Nothing, identity)?;
+    let unfinished = UnfinishedDir::begin(root, Origin::Nothing, identity)?;
     let database = Database::open(&unfinished.database(), true).map_err(io_error("create the state database"))?;
     unfinished.complete(database)?;
     unfinished.move_into_place()

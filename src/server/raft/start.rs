@@ -51,7 +51,7 @@ use super::{driver, failover, read};
 use crate::failpoint;
 
 /// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
-const PING_EVERY: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The callbacks through which the node informs the rest of the server.
 #[derive(Clone)]
@@ -136,7 +136,7 @@ impl Node {
         let address = settings.peer_listen;
         let listener = TcpListener::bind(address).await.map_err(|error| StartError::Listen { address, error })?;
         let config = openraft_config(&settings).map_err(|error| StartError::Settings(error.to_string()))?;
-        let folder = take_folder(&settings).await?;
+        let folder = open_data_dir(&settings).await?;
         let me = Arc::new(ArcSwap::from_pointee(Introduction {
             identity: folder.identity,
             cluster: String::new(),
@@ -172,7 +172,7 @@ impl Node {
         node.raft().run();
         node.learn_members().await?;
         *slot.write() = Some(node.clone());
-        server.keep();
+        server.disarm();
         tokio::spawn(driver::run(node.clone()));
         tokio::spawn(failover::run(node.clone(), settings.timing));
         tokio::spawn(addresses::run_discovery(node.clone()));
@@ -220,7 +220,7 @@ struct PeerServerGuard {
 }
 
 impl PeerServerGuard {
-    fn keep(mut self) {
+    fn disarm(mut self) {
         self.stop = None;
     }
 }
@@ -234,7 +234,7 @@ impl Drop for PeerServerGuard {
     }
 }
 
-async fn take_folder(settings: &NodeSettings) -> Result<DataDir, StartError> {
+async fn open_data_dir(settings: &NodeSettings) -> Result<DataDir, StartError> {
     let (data_dir, configured) = (settings.data_dir.clone(), settings.replica_id.map(|id| id.0));
     blocking(move || DataDir::open(&data_dir, configured).map_err(StartError::from)).await
 }
@@ -334,7 +334,7 @@ pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, m
     let server = tonic::transport::Server::builder()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
-        .http2_keepalive_interval(Some(PING_EVERY))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)
         .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), async move {

@@ -17,13 +17,13 @@ mod limits {
 
     /// A transfer fails if no quorum has acknowledged the leader for this long beyond its lease. A successful election
     /// would have been noticed by then.
-    pub(super) const SILENCE: Duration = Duration::from_millis(600);
+    pub(super) const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_millis(600);
     /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
-    pub(super) const STREAMS: Duration = Duration::from_millis(500);
+    pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
     /// How long to wait for the chosen successor to respond. A busy replica may miss a heartbeat or two.
-    pub(super) const ANSWER: Duration = Duration::from_secs(1);
+    pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
     /// The polling interval while waiting for the successor or checking the quorum.
-    pub(super) const CHECK_EVERY: Duration = Duration::from_millis(50);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
 impl Node {
@@ -66,19 +66,19 @@ impl Node {
 
     /// Fails if the chosen successor does not respond. Transferring to it anyway would stall writes until an election.
     async fn await_successor(&self, replica: u64) -> Result<(), TransferError> {
-        let until = Instant::now() + limits::ANSWER;
-        while !self.answers(replica) {
+        let until = Instant::now() + limits::SUCCESSOR_TIMEOUT;
+        while !self.is_responsive(replica) {
             if Instant::now() > until {
                 return Err(TransferError::Silent(replica));
             }
-            tokio::time::sleep(limits::CHECK_EVERY).await;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
         // Ask the replica directly, because it may have stopped since its last acknowledgement.
         self.status_of(replica).await.map(drop).map_err(|_| TransferError::Silent(replica))
     }
 
     /// Returns `true` if the follower has responded to this leader within the lease.
-    fn answers(&self, replica: u64) -> bool {
+    fn is_responsive(&self, replica: u64) -> bool {
         self.heard_ago(ReplicaId(replica)).is_some_and(|age| age < self.clock().lease())
     }
 
@@ -86,8 +86,8 @@ impl Node {
     /// case, as when all are stopped at once.
     async fn quorum_lost(&self) {
         let mut last = Instant::now();
-        while last.elapsed() < limits::SILENCE {
-            tokio::time::sleep(limits::CHECK_EVERY).await;
+        while last.elapsed() < limits::QUORUM_LOSS_TIMEOUT {
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
             if self.clock().has_quorum() {
                 last = Instant::now();
             }
@@ -109,8 +109,8 @@ impl Node {
         let others = voters
             .into_iter()
             .filter(|id| *id != me)
-            .map(|id| (self.answers(id), replication.get(&id).copied().flatten(), id));
-        nearest(others).ok_or(TransferError::Alone)
+            .map(|id| (self.is_responsive(id), replication.get(&id).copied().flatten(), id));
+        best_successor(others).ok_or(TransferError::Alone)
     }
 
     /// Stops Raft and the peer service and flushes the state, so that the process can exit without closing its
@@ -120,7 +120,7 @@ impl Node {
         // Stopping ends the append streams and rejects new calls. Wait for the calls in flight, because openraft logs a
         // failure for any call that arrives after its shutdown.
         self.inner.peer_calls.close();
-        let _ = tokio::time::timeout(limits::STREAMS, self.inner.peer_calls.wait()).await;
+        let _ = tokio::time::timeout(limits::STREAM_DRAIN_TIMEOUT, self.inner.peer_calls.wait()).await;
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
@@ -135,8 +135,8 @@ impl Node {
     }
 
     /// Transfers leadership if this replica is the leader, so that clients do not have to wait for an election.
-    pub async fn step_down(&self, patience: Duration) {
-        match self.transfer_leader(None, Instant::now() + patience).await {
+    pub async fn step_down(&self, timeout: Duration) {
+        match self.transfer_leader(None, Instant::now() + timeout).await {
             Ok(to) => tracing::info!(to = to.0, "handed leadership to another replica"),
             Err(TransferError::NotLeader | TransferError::Alone) => {}
             Err(error) => tracing::warn!(%error, "cannot hand leadership over: the other replicas will elect a leader"),
@@ -146,7 +146,7 @@ impl Node {
 
 /// Returns the voter with the longest log, preferring those that respond. In an idle cluster, a replica that has just
 /// died has the whole log too.
-fn nearest(others: impl Iterator<Item = (bool, Option<LogId>, u64)>) -> Option<u64> {
+fn best_successor(others: impl Iterator<Item = (bool, Option<LogId>, u64)>) -> Option<u64> {
     others.max().map(|(.., id)| id)
 }
 
@@ -156,11 +156,11 @@ mod tests {
     use crate::raft::types::log_id;
 
     #[test]
-    fn a_replica_that_does_not_answer_takes_over_only_where_none_does() {
+    fn prefers_responsive_successor_with_longest_log() {
         let has = |index| Some(log_id(3, index));
-        assert_eq!(nearest([(true, has(9), 2), (false, has(9), 3)].into_iter()), Some(2));
-        assert_eq!(nearest([(true, has(9), 2), (true, has(8), 3), (true, None, 4)].into_iter()), Some(2));
-        assert_eq!(nearest([(false, has(8), 2), (false, has(9), 3)].into_iter()), Some(3));
-        assert_eq!(nearest(std::iter::empty()), None);
+        assert_eq!(best_successor([(true, has(9), 2), (false, has(9), 3)].into_iter()), Some(2));
+        assert_eq!(best_successor([(true, has(9), 2), (true, has(8), 3), (true, None, 4)].into_iter()), Some(2));
+        assert_eq!(best_successor([(false, has(8), 2), (false, has(9), 3)].into_iter()), Some(3));
+        assert_eq!(best_successor(std::iter::empty()), None);
     }
 }

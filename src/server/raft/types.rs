@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_id_reads_back_what_it_shows() {
+    fn store_id_round_trips_through_text() {
         let id = StoreId(0x0123_4567_89ab_cdef);
         assert_eq!(id.to_string().parse(), Ok(id));
         for wrong in ["", "12", "+0000000000000000123456789abcdef", "0000000000000000012345678_abcdef"] {

@@ -61,17 +61,17 @@ impl Origin {
 
 /// A replica's directory that is still being built. It is deleted on drop unless it has been moved into place.
 #[derive(Debug)]
-pub(super) struct UnfinishedFolder {
+pub(super) struct UnfinishedDir {
     /// The data directory that contains the unfinished directory.
     root: PathBuf,
     path: PathBuf,
     identity: Identity,
 }
 
-impl UnfinishedFolder {
+impl UnfinishedDir {
     /// Starts a new directory with an empty log, after deleting the leftovers of any earlier attempt.
     pub(super) fn begin(root: &Path, origin: Origin, identity: Identity) -> Result<Self, DataDirError> {
-        sync_names(root).map_err(io_error("sync the parents of the data directory"))?;
+        sync_ancestors(root).map_err(io_error("sync the parents of the data directory"))?;
         remove_unfinished(root).map_err(io_error("remove an unfinished data directory"))?;
         let folder = Self { root: root.to_owned(), path: origin.path(root), identity };
         fs::create_dir_all(folder.state().root()).map_err(io_error("create the state directory"))?;
@@ -127,11 +127,11 @@ impl UnfinishedFolder {
     /// # Errors
     /// Returns any file system error. Either the old directory has been moved back, or the next start moves this one
     /// into place.
-    pub(super) fn take_place(self) -> Result<(), DataDirError> {
-        let (place, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
-        fs::rename(&place, &aside).map_err(io_error("set the data directory aside"))?;
+    pub(super) fn replace_existing(self) -> Result<(), DataDirError> {
+        let (replica_dir, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
+        fs::rename(&replica_dir, &aside).map_err(io_error("set the data directory aside"))?;
         let moved = self.move_into_place();
-        if moved.is_err() && self.path.exists() && fs::rename(&aside, &place).is_err() {
+        if moved.is_err() && self.path.exists() && fs::rename(&aside, &replica_dir).is_err() {
             // Neither directory is in place, so keep this one for the next start.
             std::mem::forget(self);
         }
@@ -139,7 +139,7 @@ impl UnfinishedFolder {
     }
 }
 
-impl Drop for UnfinishedFolder {
+impl Drop for UnfinishedDir {
     fn drop(&mut self) {
         if self.path.exists()
             && let Err(error) = fs::remove_dir_all(&self.path)
@@ -151,7 +151,7 @@ impl Drop for UnfinishedFolder {
 
 /// Syncs the ancestors of `root`. Otherwise a power failure could lose the new directory with everything acknowledged
 /// so far, and the next start would create an empty one.
-fn sync_names(root: &Path) -> io::Result<()> {
+fn sync_ancestors(root: &Path) -> io::Result<()> {
     for folder in root.canonicalize()?.ancestors().skip(1) {
         match sync_folder(folder) {
             // A directory that this process cannot open was not created by it, so it is already durable.
@@ -164,18 +164,18 @@ fn sync_names(root: &Path) -> io::Result<()> {
 
 /// Deletes the unfinished directories left by interrupted attempts.
 pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
-    let mut left = Origin::ALL.iter().map(|origin| origin.path(root)).filter(|path| path.exists());
-    left.try_for_each(fs::remove_dir_all)
+    let mut leftovers = Origin::ALL.iter().map(|origin| origin.path(root)).filter(|path| path.exists());
+    leftovers.try_for_each(fs::remove_dir_all)
 }
 
 /// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
-pub(super) fn end_recovery(root: &Path) -> io::Result<()> {
-    let (between, made) =
+pub(super) fn finish_interrupted_recovery(root: &Path) -> io::Result<()> {
+    let (is_interrupted, new_dir) =
         (!root.join(REPLICA_DIR).exists() && root.join(BEFORE_RECOVER).exists(), Origin::Survivor.path(root));
-    if between && made.join("store").exists() { put_into_place(root, &made) } else { Ok(()) }
+    if is_interrupted && new_dir.join("store").exists() { put_into_place(root, &new_dir) } else { Ok(()) }
 }
 
-fn put_into_place(root: &Path, made: &Path) -> io::Result<()> {
-    fs::rename(made, root.join(REPLICA_DIR))?;
+fn put_into_place(root: &Path, new_dir: &Path) -> io::Result<()> {
+    fs::rename(new_dir, root.join(REPLICA_DIR))?;
     sync_folder(root)
 }

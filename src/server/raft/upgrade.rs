@@ -21,17 +21,17 @@ mod limits {
 
     /// How long to keep asking a member before it is considered down. A member that is restarting for an upgrade needs
     /// about a second.
-    pub(super) const SILENT: Duration = Duration::from_secs(5);
+    pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
     /// The delay between two requests to the same member.
-    pub(super) const PAUSE: Duration = Duration::from_millis(100);
+    pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
     /// The timeout for a single request.
-    pub(super) const ANSWER: Duration = Duration::from_secs(1);
+    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 }
 
 impl Node {
     /// Returns the highest feature level that each member supports, or the reason why the member could not be asked.
     pub async fn known_levels(&self) -> BTreeMap<ReplicaId, Result<u32, String>> {
-        let until = Instant::now() + limits::SILENT;
+        let until = Instant::now() + limits::MEMBER_TIMEOUT;
         let members = self.parties().admitted().into_iter();
         let levels = members.map(|(id, _)| async move { (ReplicaId(id), self.known_level(id, until).await) });
         join_all(levels).await.into_iter().collect()
@@ -44,8 +44,8 @@ impl Node {
         }
         loop {
             match self.ask_level(id).await {
-                Err(_) if Instant::now() < until && !self.is_stopping() => tokio::time::sleep(limits::PAUSE).await,
-                answer => return answer,
+                Err(_) if Instant::now() < until && !self.is_stopping() => tokio::time::sleep(limits::RETRY_DELAY).await,
+                response => return response,
             }
         }
     }
@@ -55,17 +55,17 @@ impl Node {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
         let call = client.identify(peer::IdentifyRequest { caller: Some(caller), ..Default::default() });
-        let answer = tokio::time::timeout(limits::ANSWER, call).await.map_err(|_| "no answer in time".to_owned())?;
-        let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
-        if answer.store_id != store_id {
-            return Err(format!("a different replica (store {}) answers at its address", answer.store_id));
+        let response = tokio::time::timeout(limits::REQUEST_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        let response = response.map_err(|status| status.message().to_owned())?.into_inner();
+        if response.store_id != store_id {
+            return Err(format!("a different replica (store {}) answers at its address", response.store_id));
         }
-        Ok(answer.feature_level_max.max(FEATURE_LEVEL_FIRST))
+        Ok(response.feature_level_max.max(FEATURE_LEVEL_FIRST))
     }
 
     /// Proposes the cluster's first commands in one entry: its id, and the highest feature level that all founders
     /// support.
-    pub(super) async fn bootstrap(&self, term: u64, voters: BTreeSet<ReplicaId>, patience: Duration) {
+    pub(super) async fn bootstrap(&self, term: u64, voters: BTreeSet<ReplicaId>, timeout: Duration) {
         let levels = self.known_levels().await.into_values();
         let level = levels.map(|level| level.unwrap_or(FEATURE_LEVEL_FIRST)).min().unwrap_or(FEATURE_LEVEL_FIRST);
         let cluster = ClusterId::from(uuid::Uuid::new_v4().to_string());
@@ -75,6 +75,6 @@ impl Node {
         }
         let requests = commands.into_iter().map(Request::unmarked).collect();
         // The result can be ignored, because the leader retries until the state has a cluster id.
-        drop(self.propose_in_term(term, requests, Instant::now() + patience).await);
+        drop(self.propose_in_term(term, requests, Instant::now() + timeout).await);
     }
 }

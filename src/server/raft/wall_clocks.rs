@@ -25,13 +25,13 @@ mod limits {
 
     /// How long the last sample of an unreachable replica's clock stays valid. The clock may drift by about a fifth of
     /// a second in that time.
-    pub(super) const REMEMBERED: Duration = Duration::from_secs(3_600);
+    pub(super) const SAMPLE_TTL: Duration = Duration::from_secs(3_600);
     /// How long a narrow interval is preferred over later, wider ones, so that one slow response does not reduce the
     /// precision.
-    pub(super) const EXACT: Duration = Duration::from_secs(60);
+    pub(super) const PRECISE_SAMPLE_TTL: Duration = Duration::from_secs(60);
     /// The difference in milliseconds above which a clock counts as skewed. Clocks that are synchronized with a time
     /// server differ by far less.
-    pub(super) const ODD: i64 = 1_000;
+    pub(super) const SKEW_THRESHOLD_MS: i64 = 1_000;
 }
 
 /// Lower and upper bounds for the time that a clock showed when this process started, in milliseconds since the Unix
@@ -62,7 +62,7 @@ pub struct OddClocks {
 #[derive(Debug)]
 pub(super) struct WallClocks {
     me: ReplicaId,
-    began: Instant,
+    process_started_at: Instant,
     others: Mutex<BTreeMap<ReplicaId, (Interval, Instant)>>,
     /// Bounds for the median of the voters' clocks, or `None` if too few are known.
     median: Mutex<Option<Interval>>,
@@ -75,7 +75,7 @@ impl WallClocks {
     pub(super) fn new(me: ReplicaId) -> WallClocks {
         WallClocks {
             me,
-            began: Instant::now(),
+            process_started_at: Instant::now(),
             others: Mutex::default(),
             median: Mutex::default(),
             settled: AtomicBool::new(false),
@@ -89,11 +89,11 @@ impl WallClocks {
             return;
         }
         // Widen the interval by a millisecond on each side, because all values are truncated to milliseconds.
-        let seen = Interval { low: self.shown(wall_ms, answered) - 1, high: self.shown(wall_ms, asked) + 1 };
+        let seen = Interval { low: self.time_at_process_start(wall_ms, answered) - 1, high: self.time_at_process_start(wall_ms, asked) + 1 };
         let mut others = self.others.lock();
         let known = others.get(&replica).filter(|(known, at)| {
-            let is_exact = known.high - known.low <= seen.high - seen.low;
-            is_exact && known.distance(seen) == 0 && answered.duration_since(*at) < limits::EXACT
+            let is_more_precise = known.high - known.low <= seen.high - seen.low;
+            is_more_precise && known.distance(seen) == 0 && answered.duration_since(*at) < limits::PRECISE_SAMPLE_TTL
         });
         if known.is_none() {
             others.insert(replica, (seen, answered));
@@ -106,7 +106,7 @@ impl WallClocks {
         let median = median(&known, voters);
         *self.median.lock() = median;
         // Settle early only if the clocks agree. Otherwise the missing responses may show which one is right.
-        if median.is_some_and(|median| median.high - median.low <= limits::ODD) {
+        if median.is_some_and(|median| median.high - median.low <= limits::SKEW_THRESHOLD_MS) {
             self.all_asked();
         }
     }
@@ -126,7 +126,7 @@ impl WallClocks {
             return 0;
         }
         let Some(Interval { low, high }) = *self.median.lock() else { return wall_ms };
-        let own = self.shown(wall_ms, now);
+        let own = self.time_at_process_start(wall_ms, now);
         wall_ms.saturating_add_signed(own.clamp(low, high) - own)
     }
 
@@ -134,29 +134,29 @@ impl WallClocks {
     pub(super) fn odd(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
         let median = (*self.median.lock())?;
         let known = self.known(wall_ms, now);
-        let far = known.iter().map(|(id, clock)| (*id, clock.distance(median))).filter(|(_, by)| *by > limits::ODD);
-        let far: Vec<_> = far.collect();
+        let skewed = known.iter().map(|(id, clock)| (*id, clock.distance(median))).filter(|(_, by)| *by > limits::SKEW_THRESHOLD_MS);
+        let skewed: Vec<_> = skewed.collect();
         let millis = |by: i64| Duration::from_millis(by.unsigned_abs());
-        if let Some(by) = far.iter().map(|(_, by)| *by).max() {
-            return Some(OddClocks { replicas: far.into_iter().map(|(id, _)| id).collect(), by: millis(by) });
+        if let Some(by) = skewed.iter().map(|(_, by)| *by).max() {
+            return Some(OddClocks { replicas: skewed.into_iter().map(|(id, _)| id).collect(), by: millis(by) });
         }
         // No clock is an outlier, but the clocks may be split evenly into two groups that disagree.
         let apart = median.high - median.low;
-        (apart > limits::ODD).then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
+        (apart > limits::SKEW_THRESHOLD_MS).then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
     }
 
     fn known(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, Interval> {
         let mut others = self.others.lock();
-        others.retain(|_, (_, at)| now.saturating_duration_since(*at) < limits::REMEMBERED);
-        let own = self.shown(wall_ms, now);
+        others.retain(|_, (_, at)| now.saturating_duration_since(*at) < limits::SAMPLE_TTL);
+        let own = self.time_at_process_start(wall_ms, now);
         let own = (self.me, Interval { low: own, high: own });
         others.iter().map(|(id, (clock, _))| (*id, *clock)).chain([own]).collect()
     }
 
     /// Returns the time that a clock showed when this process started, given that it shows `wall_ms` at the instant
     /// `at`.
-    fn shown(&self, wall_ms: u64, at: Instant) -> i64 {
-        let since = i64::try_from(at.saturating_duration_since(self.began).as_millis()).unwrap_or(i64::MAX);
+    fn time_at_process_start(&self, wall_ms: u64, at: Instant) -> i64 {
+        let since = i64::try_from(at.saturating_duration_since(self.process_started_at).as_millis()).unwrap_or(i64::MAX);
         i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(since)
     }
 }
@@ -183,7 +183,7 @@ mod tests {
     /// response takes 4 ms, and `None` is a peer that does not respond.
     fn clocks(others: &[Option<i64>]) -> (WallClocks, Instant) {
         let clocks = WallClocks::new(1);
-        let asked = clocks.began + Duration::from_millis(100);
+        let asked = clocks.process_started_at + Duration::from_millis(100);
         for (id, ahead) in (2..).zip(others) {
             let Some(ahead) = ahead else { continue };
             let wall = (DAY_MS + 102).saturating_add_signed(*ahead);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     /// Returns how far the cluster's time is ahead of replica 1's clock, and which clocks are skewed.
-    fn judged(others: &[Option<i64>]) -> (i64, Option<OddClocks>) {
+    fn offset_and_skew(others: &[Option<i64>]) -> (i64, Option<OddClocks>) {
         let (clocks, now) = clocks(others);
         let own = DAY_MS + 104;
         let ahead = i64::try_from(clocks.now(own, now)).unwrap() - i64::try_from(own).unwrap();
@@ -215,26 +215,26 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_moves_no_other() {
-        assert_eq!(judged(&[]), (0, None));
-        assert_eq!(judged(&[Some(0), Some(1)]), (0, None));
-        assert_eq!(judged(&[Some(0), Some(300_000)]), (0, odd(300_000, &[3])));
-        assert_eq!(judged(&[Some(700), Some(-700)]), (0, None), "they differ by as much as clocks do");
-        let (ahead, found) = judged(&[Some(-300_000), Some(-300_010)]);
+    fn one_skewed_clock_does_not_affect_cluster_time() {
+        assert_eq!(offset_and_skew(&[]), (0, None));
+        assert_eq!(offset_and_skew(&[Some(0), Some(1)]), (0, None));
+        assert_eq!(offset_and_skew(&[Some(0), Some(300_000)]), (0, odd(300_000, &[3])));
+        assert_eq!(offset_and_skew(&[Some(700), Some(-700)]), (0, None), "they differ by as much as clocks do");
+        let (ahead, found) = offset_and_skew(&[Some(-300_000), Some(-300_010)]);
         assert!((-300_003..=-299_997).contains(&ahead), "{ahead}");
         assert_eq!(found, odd(300_000, &[1]), "the one that is asked");
-        assert_eq!(judged(&[Some(0), Some(0), Some(9_000), Some(-9_000)]), (0, odd(9_000, &[4, 5])));
+        assert_eq!(offset_and_skew(&[Some(0), Some(0), Some(9_000), Some(-9_000)]), (0, odd(9_000, &[4, 5])));
     }
 
     #[test]
-    fn of_two_clocks_nobody_knows_which_is_right() {
-        assert_eq!(judged(&[Some(5_000)]), (0, odd(5_000, &[1, 2])));
-        assert_eq!(judged(&[Some(5_000), None]), (0, odd(5_000, &[1, 2])), "the third one is away");
-        assert_eq!(judged(&[None, None]), (0, None), "no majority is heard");
+    fn reports_both_clocks_if_only_two_disagree() {
+        assert_eq!(offset_and_skew(&[Some(5_000)]), (0, odd(5_000, &[1, 2])));
+        assert_eq!(offset_and_skew(&[Some(5_000), None]), (0, odd(5_000, &[1, 2])), "the third one is away");
+        assert_eq!(offset_and_skew(&[None, None]), (0, None), "no majority is heard");
     }
 
     #[test]
-    fn a_jump_of_the_own_clock_shows_at_once_and_moves_nobody() {
+    fn detects_local_clock_jump_without_changing_cluster_time() {
         let (clocks, now) = clocks(&[Some(0), Some(0)]);
         let jumped = DAY_MS + 104 + 60_000;
         assert!(clocks.now(jumped, now).abs_diff(DAY_MS + 104) <= 5);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_not_heard_counts_for_an_hour() {
+    fn clock_samples_expire_after_an_hour() {
         let (clocks, now) = clocks(&[Some(-300_000), Some(-300_000)]);
         let corrected = |after: u64| {
             let (own, now) = (DAY_MS + 104 + after * 1_000, now + Duration::from_secs(after));

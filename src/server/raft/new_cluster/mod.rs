@@ -36,7 +36,7 @@ use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
-use super::unfinished::{Origin, REPLICA_DIR, UnfinishedFolder};
+use super::unfinished::{Origin, REPLICA_DIR, UnfinishedDir};
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
@@ -153,9 +153,9 @@ impl FirstReplica {
     }
 
     /// Starts building the replica's directory, with a new store id.
-    fn begin_directory(&self, origin: Origin) -> Result<UnfinishedFolder, DataDirError> {
+    fn begin_directory(&self, origin: Origin) -> Result<UnfinishedDir, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
-        UnfinishedFolder::begin(&self.data_dir, origin, identity)
+        UnfinishedDir::begin(&self.data_dir, origin, identity)
     }
 }
 
@@ -163,7 +163,7 @@ impl FirstReplica {
 struct Predecessor {
     // Declared first, so that the database is closed before its directory is deleted.
     database: Database,
-    directory: UnfinishedFolder,
+    directory: UnfinishedDir,
     state: State,
     record: AppliedRecord,
     /// The last entry that the previous cluster is known to have had. `term` is its highest known term.
@@ -178,7 +178,7 @@ impl Predecessor {
     async fn renew(
         mut self,
         replica: &FirstReplica,
-    ) -> Result<(UnfinishedFolder, LockedFile, Successor), NewClusterError> {
+    ) -> Result<(UnfinishedDir, LockedFile, Successor), NewClusterError> {
         let cluster = uuid::Uuid::new_v4().to_string();
         let newest_ms = self.state.group().wall_ms;
         let lost_ms = replica.lost.map(|lost| u64::try_from(lost.as_millis()).unwrap_or(u64::MAX));

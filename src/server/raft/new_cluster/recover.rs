@@ -98,7 +98,7 @@ impl Survivor {
         alive::ensure_none_running(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
             .await?;
         let (directory, _lock, successor) = self.predecessor.renew(replica).await?;
-        directory.take_place()?;
+        directory.replace_existing()?;
         Ok(successor)
     }
 }

@@ -18,9 +18,9 @@ use std::path::Path;
 use super::manifest::{CHUNK_BYTES, FileEntry, MANIFEST, Manifest, SnapshotDir};
 
 /// The size of a tar block in bytes.
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 /// The two zero blocks that end a tar archive.
-const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
+const END_MARKER: [u8; 2 * BLOCK_BYTES] = [0; 2 * BLOCK_BYTES];
 /// The size limit for a manifest. A manifest takes about 150 bytes per file, and a snapshot has a few files per
 /// gigabyte.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
@@ -35,7 +35,7 @@ pub fn write(snapshot: &SnapshotDir, output: &mut impl Write) -> io::Result<()> 
     for file in &snapshot.manifest().files {
         write_file(output, &file.name, file.length, File::open(snapshot.path().join(&file.name))?)?;
     }
-    output.write_all(&END)?;
+    output.write_all(&END_MARKER)?;
     output.flush()
 }
 
@@ -45,7 +45,7 @@ fn write_file(output: &mut impl Write, name: &str, length: u64, content: impl Re
     if copied < length {
         return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("{name} has {copied} bytes, not {length}")));
     }
-    output.write_all(&END[..padding(length)])
+    output.write_all(&END_MARKER[..padding(length)])
 }
 
 /// A backup that is being read. Its manifest has already been parsed.
@@ -63,9 +63,9 @@ impl<R: Read> Archive<R> {
     /// # Errors
     /// Returns `InvalidData` if the input is not a backup or is damaged.
     pub fn open(mut input: R) -> io::Result<Archive<R>> {
-        let mut first = [0; BLOCK];
+        let mut first = [0; BLOCK_BYTES];
         let foreign = || invalid("this is not a Remuda backup. If it is compressed, unpack it first".to_owned());
-        input.read_exact(&mut first).map_err(|error| if is_cut(&error) { foreign() } else { error })?;
+        input.read_exact(&mut first).map_err(|error| if is_unexpected_eof(&error) { foreign() } else { error })?;
         let digits = std::str::from_utf8(&first[124..135]).ok();
         let length = digits.and_then(|digits| u64::from_str_radix(digits, 8).ok()).ok_or_else(foreign)?;
         if header(MANIFEST, length)? != first {
@@ -79,8 +79,8 @@ impl<R: Read> Archive<R> {
         let manifest = Manifest::decode(&bytes)?;
         check_names(&manifest)?;
         let lengths = manifest.files.iter().map(|file| file.length).chain([length]);
-        let length = lengths.fold(END.len() as u64, |sum, length| {
-            sum.saturating_add(BLOCK as u64).saturating_add(length).saturating_add(padding(length) as u64)
+        let length = lengths.fold(END_MARKER.len() as u64, |sum, length| {
+            sum.saturating_add(BLOCK_BYTES as u64).saturating_add(length).saturating_add(padding(length) as u64)
         });
         Ok(Archive { input, manifest, length })
     }
@@ -100,17 +100,17 @@ impl<R: Read> Archive<R> {
     ///
     /// # Errors
     /// Returns `InvalidData` if the archive is damaged, or any I/O error.
-    pub fn unpack(mut self, folder: Option<&Path>) -> io::Result<Manifest> {
+    pub fn unpack(mut self, directory: Option<&Path>) -> io::Result<Manifest> {
         for file in &self.manifest.files {
-            let output = folder.map(|folder| {
-                OpenOptions::new().write(true).create_new(true).mode(0o600).open(folder.join(&file.name))
+            let output = directory.map(|directory| {
+                OpenOptions::new().write(true).create_new(true).mode(0o600).open(directory.join(&file.name))
             });
             unpack_file(&mut self.input, file, output.transpose()?)?;
         }
-        let mut end = [1; END.len()];
-        self.input.read_exact(&mut end).map_err(name_cut)?;
+        let mut end = [1; END_MARKER.len()];
+        self.input.read_exact(&mut end).map_err(explain_truncation)?;
         // No data may follow the end marker.
-        if end != END || self.input.read(&mut [0])? > 0 {
+        if end != END_MARKER || self.input.read(&mut [0])? > 0 {
             return Err(invalid("the backup is damaged: it has extra data after its last file".to_owned()));
         }
         Ok(self.manifest)
@@ -119,8 +119,8 @@ impl<R: Read> Archive<R> {
 
 fn unpack_file(input: &mut impl Read, file: &FileEntry, mut output: Option<File>) -> io::Result<()> {
     let damaged = || invalid(format!("the backup is damaged: {} is not what was saved", file.name));
-    let mut found = [0; BLOCK];
-    input.read_exact(&mut found).map_err(name_cut)?;
+    let mut found = [0; BLOCK_BYTES];
+    input.read_exact(&mut found).map_err(explain_truncation)?;
     if found != header(&file.name, file.length)? {
         return Err(damaged());
     }
@@ -133,17 +133,17 @@ fn unpack_file(input: &mut impl Read, file: &FileEntry, mut output: Option<File>
 }
 
 /// Reads a file's content, passing it to `consume` in chunks, and checks the padding of its last block.
-fn read_file(input: &mut impl Read, length: u64, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+fn read_file(input: &mut impl Read, length: u64, mut consume: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
-    let mut left = length;
-    while left > 0 {
-        let size = usize::try_from(left).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES));
-        input.read_exact(&mut buffer[..size]).map_err(name_cut)?;
-        take(&buffer[..size])?;
-        left -= size as u64;
+    let mut remaining = length;
+    while remaining > 0 {
+        let size = usize::try_from(remaining).map_or(CHUNK_BYTES, |remaining| remaining.min(CHUNK_BYTES));
+        input.read_exact(&mut buffer[..size]).map_err(explain_truncation)?;
+        consume(&buffer[..size])?;
+        remaining -= size as u64;
     }
     let padding = &mut buffer[..padding(length)];
-    input.read_exact(padding).map_err(name_cut)?;
+    input.read_exact(padding).map_err(explain_truncation)?;
     if padding.iter().all(|byte| *byte == 0) {
         return Ok(());
     }
@@ -163,13 +163,13 @@ fn check_names(manifest: &Manifest) -> io::Result<()> {
 }
 
 /// Builds the tar header for a file. It depends only on the name and the length.
-fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK]> {
+fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     // The size field holds eleven octal digits.
     if name.len() > 99 || length >= 1 << 33 {
         return Err(invalid(format!("{name} with {length} bytes does not fit into a backup")));
     }
-    let mut block = [0; BLOCK];
-    let mut put = |at: usize, text: &str| block[at..at + text.len()].copy_from_slice(text.as_bytes());
+    let mut block = [0; BLOCK_BYTES];
+    let mut put = |offset: usize, text: &str| block[offset..offset + text.len()].copy_from_slice(text.as_bytes());
     put(0, name);
     // These fields are the mode, user, group, length and modification time, then spaces in place of the checksum.
     put(100, "0000600\0");
@@ -189,16 +189,16 @@ fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK]> {
 
 /// Returns the number of padding bytes after a file of `length` bytes.
 fn padding(length: u64) -> usize {
-    let over = usize::try_from(length % BLOCK as u64).expect("less than a block");
-    (BLOCK - over) % BLOCK
+    let over = usize::try_from(length % BLOCK_BYTES as u64).expect("less than a block");
+    (BLOCK_BYTES - over) % BLOCK_BYTES
 }
 
-fn is_cut(error: &io::Error) -> bool {
+fn is_unexpected_eof(error: &io::Error) -> bool {
     error.kind() == ErrorKind::UnexpectedEof
 }
 
-fn name_cut(error: io::Error) -> io::Error {
-    if is_cut(&error) { invalid("the backup is cut off: its end is missing".to_owned()) } else { error }
+fn explain_truncation(error: io::Error) -> io::Error {
+    if is_unexpected_eof(&error) { invalid("the backup is cut off: its end is missing".to_owned()) } else { error }
 }
 
 fn invalid(text: String) -> io::Error {
@@ -214,21 +214,21 @@ mod tests {
     use crate::raft::state::record::AppliedRecord;
 
     /// Creates a snapshot directory and returns it with its backup.
-    fn saved() -> (tempfile::TempDir, Vec<u8>) {
-        let folder = tempfile::tempdir().unwrap();
+    fn sample_backup() -> (tempfile::TempDir, Vec<u8>) {
+        let directory = tempfile::tempdir().unwrap();
         for (name, length) in [("000007.sst", 1_000), ("CURRENT", 0), ("OPTIONS-5", 512), ("b", CHUNK_BYTES + 1)] {
-            fs::write(folder.path().join(name), vec![7; length]).unwrap();
+            fs::write(directory.path().join(name), vec![7; length]).unwrap();
         }
-        let manifest = Manifest::describe(folder.path(), "c".into(), 9, 2).unwrap();
-        let snapshot = SnapshotDir::new(folder.path().to_owned(), manifest, AppliedRecord::default().meta(), false);
+        let manifest = Manifest::describe(directory.path(), "c".into(), 9, 2).unwrap();
+        let snapshot = SnapshotDir::new(directory.path().to_owned(), manifest, AppliedRecord::default().meta(), false);
         let mut bytes = Vec::new();
         write(&snapshot, &mut bytes).unwrap();
-        (folder, bytes)
+        (directory, bytes)
     }
 
     /// Returns a backup that contains only a manifest, modified by `change`.
     fn with_manifest(change: impl FnOnce(&mut Manifest)) -> Vec<u8> {
-        let mut manifest = Archive::open(saved().1.as_slice()).unwrap().manifest;
+        let mut manifest = Archive::open(sample_backup().1.as_slice()).unwrap().manifest;
         change(&mut manifest);
         let (mut bytes, manifest) = (Vec::new(), manifest.encode());
         write_file(&mut bytes, MANIFEST, manifest.len() as u64, manifest.as_slice()).unwrap();
@@ -237,111 +237,111 @@ mod tests {
 
     /// Returns the offset of the header of the file `name`.
     fn header_of(name: &str, bytes: &[u8]) -> usize {
-        let mut blocks = (0..bytes.len()).step_by(BLOCK);
-        blocks.find(|at| bytes[*at..].starts_with(name.as_bytes())).unwrap()
+        let mut blocks = (0..bytes.len()).step_by(BLOCK_BYTES);
+        blocks.find(|offset| bytes[*offset..].starts_with(name.as_bytes())).unwrap()
     }
 
-    fn refusal(bytes: &[u8]) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let error = Archive::open(bytes).and_then(|archive| archive.unpack(Some(folder.path()))).unwrap_err();
+    fn rejection_message(bytes: &[u8]) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let error = Archive::open(bytes).and_then(|archive| archive.unpack(Some(directory.path()))).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}");
         error.to_string()
     }
 
-    fn contents(folder: &Path) -> BTreeMap<String, Vec<u8>> {
-        let files = fs::read_dir(folder).unwrap().map(|item| item.unwrap());
+    fn contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+        let files = fs::read_dir(directory).unwrap().map(|item| item.unwrap());
         files.map(|item| (item.file_name().into_string().unwrap(), fs::read(item.path()).unwrap())).collect()
     }
 
     #[test]
-    fn a_backup_unpacks_to_what_was_saved() {
-        let (saved, bytes) = saved();
+    fn backup_round_trips() {
+        let (sample_backup, bytes) = sample_backup();
         let archive = Archive::open(bytes.as_slice()).unwrap();
         assert_eq!(archive.length(), bytes.len() as u64);
-        let folder = tempfile::tempdir().unwrap();
-        let manifest = archive.unpack(Some(folder.path())).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let manifest = archive.unpack(Some(directory.path())).unwrap();
         assert_eq!((manifest.cluster.as_str(), manifest.revision), ("c", 9));
-        assert_eq!(contents(folder.path()), contents(saved.path()));
+        assert_eq!(contents(directory.path()), contents(sample_backup.path()));
         Archive::open(bytes.as_slice()).unwrap().unpack(None).unwrap();
     }
 
     #[test]
-    fn tar_reads_it() {
-        let (saved, bytes) = saved();
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("backup.tar");
+    fn tar_can_unpack_a_backup() {
+        let (sample_backup, bytes) = sample_backup();
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("backup.tar");
         fs::write(&file, bytes).unwrap();
-        let tar = std::process::Command::new("tar").arg("-C").arg(folder.path()).arg("-xf").arg(&file).output();
+        let tar = std::process::Command::new("tar").arg("-C").arg(directory.path()).arg("-xf").arg(&file).output();
         let tar = tar.unwrap();
         assert!(tar.status.success() && tar.stderr.is_empty(), "{tar:?}");
         fs::remove_file(file).unwrap();
-        let mut unpacked = contents(folder.path());
+        let mut unpacked = contents(directory.path());
         assert!(unpacked.remove(MANIFEST).is_some());
-        assert_eq!(unpacked, contents(saved.path()));
+        assert_eq!(unpacked, contents(sample_backup.path()));
     }
 
     #[test]
-    fn a_foreign_file_is_refused_at_its_beginning() {
+    fn rejects_other_files_after_one_block() {
         /// An endless stream of zeros that panics if more than one block is read.
         #[derive(Debug)]
         struct Zeros(usize);
         impl Read for Zeros {
             fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
                 self.0 += buffer.len();
-                assert!(self.0 <= BLOCK, "it reads on");
+                assert!(self.0 <= BLOCK_BYTES, "it reads on");
                 buffer.fill(0);
                 Ok(buffer.len())
             }
         }
         let error = Archive::open(Zeros(0)).unwrap_err();
         assert!(error.to_string().contains("not a Remuda backup"), "{error}");
-        for foreign in [&b""[..], b"text", &[0x1f, 0x8b, 8, 0].repeat(BLOCK), &header("a", 5).unwrap()] {
-            assert!(refusal(foreign).contains("not a Remuda backup"));
+        for foreign in [&b""[..], b"text", &[0x1f, 0x8b, 8, 0].repeat(BLOCK_BYTES), &header("a", 5).unwrap()] {
+            assert!(rejection_message(foreign).contains("not a Remuda backup"));
         }
     }
 
     #[test]
-    fn a_cut_backup_is_refused_wherever_it_ends() {
-        let bytes = saved().1;
-        for length in (BLOCK..bytes.len()).step_by(3_001).chain([bytes.len() - 1]) {
-            let text = refusal(&bytes[..length]);
+    fn rejects_truncated_backups() {
+        let bytes = sample_backup().1;
+        for length in (BLOCK_BYTES..bytes.len()).step_by(3_001).chain([bytes.len() - 1]) {
+            let text = rejection_message(&bytes[..length]);
             assert!(text.contains("cut off"), "cut to {length}: {text}");
         }
     }
 
     #[test]
-    fn a_changed_byte_is_noticed_in_every_file() {
-        let mut bytes = saved().1;
+    fn detects_a_changed_byte_in_any_file() {
+        let mut bytes = sample_backup().1;
         let files = header_of("000007.sst", &bytes);
-        for at in (files..files + 8_000).step_by(37).chain((files..bytes.len()).step_by(20_011)) {
-            bytes[at] ^= 1;
-            refusal(&bytes);
-            bytes[at] ^= 1;
+        for offset in (files..files + 8_000).step_by(37).chain((files..bytes.len()).step_by(20_011)) {
+            bytes[offset] ^= 1;
+            rejection_message(&bytes);
+            bytes[offset] ^= 1;
         }
         bytes.push(0);
-        assert!(refusal(&bytes).contains("extra data after its last file"));
+        assert!(rejection_message(&bytes).contains("extra data after its last file"));
     }
 
     #[test]
-    fn no_name_leads_out_of_the_folder() {
+    fn rejects_names_that_escape_the_directory() {
         for name in ["../store", "/etc/passwd", "..", ".hidden", "", MANIFEST, "a\0b"] {
-            refusal(&with_manifest(|manifest| manifest.files[0].name = name.to_owned()));
+            rejection_message(&with_manifest(|manifest| manifest.files[0].name = name.to_owned()));
         }
-        refusal(&with_manifest(|manifest| manifest.files[1].name = manifest.files[0].name.clone()));
+        rejection_message(&with_manifest(|manifest| manifest.files[1].name = manifest.files[0].name.clone()));
         // Turn the first file into a symbolic link.
-        let mut bytes = saved().1;
+        let mut bytes = sample_backup().1;
         let link = header_of("000007.sst", &bytes);
         bytes[link + 156] = b'2';
-        assert!(refusal(&bytes).contains("not what was saved"));
+        assert!(rejection_message(&bytes).contains("not what was saved"));
     }
 
     #[test]
-    fn no_length_is_believed() {
+    fn rejects_implausible_lengths() {
         let long = with_manifest(|manifest| manifest.files[0].length = u64::MAX);
         assert_eq!(Archive::open(long.as_slice()).unwrap().length(), u64::MAX);
-        refusal(&long);
+        rejection_message(&long);
         let mut bytes = header(MANIFEST, (1 << 33) - 1).unwrap().to_vec();
-        bytes.resize(BLOCK * 8, b' ');
-        assert!(refusal(&bytes).contains("has 8589934591 bytes"));
+        bytes.resize(BLOCK_BYTES * 8, b' ');
+        assert!(rejection_message(&bytes).contains("has 8589934591 bytes"));
     }
 }

@@ -47,7 +47,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let _exclusive = self.shared.snapshots.lock().await;
         let shared = Arc::clone(&self.shared);
         let building = shared.folder.building(shared.next_attempt());
-        let work = move || build(&shared, &building).inspect_err(|_| clear(&building));
+        let work = move || build(&shared, &building).inspect_err(|_| remove_failed_attempt(&building));
         let built = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?;
         let snapshot = built?;
         let meta = snapshot.meta().clone();
@@ -56,7 +56,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 /// Deletes the files of a failed attempt, which may be filling the disk.
-fn clear(building: &Path) {
+fn remove_failed_attempt(building: &Path) {
     if let Err(error) = fs::remove_dir_all(building)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -76,34 +76,34 @@ fn clear(building: &Path) {
 pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     let _exclusive = shared.snapshots.lock().await;
     let shared = Arc::clone(shared);
-    let place = shared.folder.building(shared.next_attempt());
+    let path = shared.folder.building(shared.next_attempt());
     let work = move || {
-        let written = write_checkpoint(&shared, &place);
+        let written = write_checkpoint(&shared, &path);
         // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.
         drop(shared);
-        let described = written.and_then(|(meta, cluster)| Ok((describe(&place, &meta, cluster)?, meta)));
-        let (manifest, meta) = described.inspect_err(|_| clear(&place))?;
-        Ok(SnapshotDir::new(place, manifest, meta, true))
+        let described = written.and_then(|(meta, cluster)| Ok((describe(&path, &meta, cluster)?, meta)));
+        let (manifest, meta) = described.inspect_err(|_| remove_failed_attempt(&path))?;
+        Ok(SnapshotDir::new(path, manifest, meta, true))
     };
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Writes a checkpoint of the current state to `path`. Returns the metadata read from that checkpoint, and the cluster
 /// id.
-fn write_checkpoint(shared: &Shared, place: &Path) -> io::Result<(SnapshotMeta, String)> {
-    if place.exists() {
-        fs::remove_dir_all(place)?;
+fn write_checkpoint(shared: &Shared, path: &Path) -> io::Result<(SnapshotMeta, String)> {
+    if path.exists() {
+        fs::remove_dir_all(path)?;
     }
     shared.write_rows()?;
     let database = Arc::clone(&shared.open.read().database);
-    Checkpoint::new(database.db()).map_err(storage)?.create_checkpoint(place).map_err(storage)?;
+    Checkpoint::new(database.db()).map_err(storage)?.create_checkpoint(path).map_err(storage)?;
     failpoint::hit("state.snapshot.after_checkpoint");
-    Ok((read_meta(place)?, shared.read(super::shared::cluster_of)))
+    Ok((read_meta(path)?, shared.read(super::shared::cluster_of)))
 }
 
-fn describe(place: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
+fn describe(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
     let (revision, term) = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
-    Manifest::describe(place, cluster, revision, term)
+    Manifest::describe(path, cluster, revision, term)
 }
 
 fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
@@ -114,23 +114,23 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     manifest.write(building)?;
     sync_files(building)?;
     failpoint::hit("state.snapshot.before_rename");
-    let kept = match &meta.last_log_id {
+    let final_path = match &meta.last_log_id {
         Some(id) => shared.folder.snapshot(id),
         None => shared.folder.snapshot(&crate::raft::types::log_id(0, 0)),
     };
     let current = shared.newest.lock().clone();
-    if let Some(current) = current.filter(|current| current.path() == kept && !current.is_damaged()) {
+    if let Some(current) = current.filter(|current| current.path() == final_path && !current.is_damaged()) {
         // Nothing was applied since the last snapshot. Keep that one, because a peer may be reading it.
         fs::remove_dir_all(building)?;
         return Ok(current);
     }
-    if kept.exists() {
-        fs::remove_dir_all(&kept)?;
+    if final_path.exists() {
+        fs::remove_dir_all(&final_path)?;
     }
-    fs::rename(building, &kept)?;
+    fs::rename(building, &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.snapshot.after_rename");
-    let snapshot = SnapshotDir::new(kept, manifest, meta, false);
+    let snapshot = SnapshotDir::new(final_path, manifest, meta, false);
     replace_newest(shared, snapshot.clone());
     shared.metrics.snapshot_build_seconds.observe(started.elapsed().as_secs_f64());
     tracing::info!(revision, term, took_ms = started.elapsed().as_millis() as u64, "built a snapshot");
@@ -140,8 +140,8 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
 /// Makes `snapshot` the one that is sent to followers. The previous snapshot is deleted after its last transfer ends.
 pub(super) fn replace_newest(shared: &Shared, snapshot: SnapshotDir) {
     let mut newest = shared.newest.lock();
-    let same_place = newest.as_ref().is_some_and(|newest| newest.path() == snapshot.path());
-    if same_place && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
+    let same_path = newest.as_ref().is_some_and(|newest| newest.path() == snapshot.path());
+    if same_path && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
         return;
     }
     // This snapshot satisfies any pending need for a new one. Clear the flag here, because openraft ignores requests
@@ -149,7 +149,7 @@ pub(super) fn replace_newest(shared: &Shared, snapshot: SnapshotDir) {
     shared.snapshot_needed.store(false, Ordering::Relaxed);
     shared.metrics.newest_snapshot(&snapshot);
     // If a damaged snapshot had the same path, its directory has already been replaced and must not be deleted.
-    if let Some(old) = newest.replace(snapshot).filter(|_| !same_place) {
+    if let Some(old) = newest.replace(snapshot).filter(|_| !same_path) {
         old.supersede();
     }
 }

@@ -21,16 +21,16 @@ use crate::steady::steadily;
 const READAHEAD_BYTES: usize = 1 << 20;
 
 /// The maximum overhead of one row in a write batch, in addition to its key and value.
-const HEAD_BYTES: usize = 16;
+const ROW_OVERHEAD_BYTES: usize = 16;
 /// Extra capacity in a write batch for its header and the `applied` row.
-const LAST_BYTES: usize = 1 << 10;
+const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A RocksDB option that delays, by one day, compactions whose only benefit is dropping versions kept for a finished
 /// reader.
 ///
 /// By default they run immediately. Since each start reads the whole database, every file would be rewritten just as
 /// the replica begins to serve.
-const TIDIED_LATE: &str = "bottommost_file_compaction_delay=86400";
+const DELAY_BOTTOMMOST_COMPACTION: &str = "bottommost_file_compaction_delay=86400";
 
 /// A RocksDB option that keeps one insertion hint per table, which is identified by a key's first byte.
 ///
@@ -55,7 +55,7 @@ impl Database {
     /// Returns any RocksDB error, or `InvalidData` if a corrupt file would make RocksDB hang.
     pub fn open(path: &Path, create: bool) -> io::Result<Self> {
         if !create || path.exists() {
-            refuse_hanging(path)?;
+            check_for_hanging_records(path)?;
         }
         let mut options = options();
         options.create_if_missing(create);
@@ -65,7 +65,7 @@ impl Database {
 
     /// Opens the database read-only, so that tests can make writes fail.
     #[cfg(test)]
-    pub(super) fn frozen(path: &Path) -> io::Result<Self> {
+    pub(super) fn open_read_only(path: &Path) -> io::Result<Self> {
         let db = DB::open_for_read_only(&options(), path, false).map_err(storage)?;
         Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })
     }
@@ -101,7 +101,7 @@ impl Database {
     /// # Errors
     /// Returns any RocksDB error.
     pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
-        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &unlogged()).map_err(storage)?;
+        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &without_wal()).map_err(storage)?;
         self.flush()
     }
 
@@ -119,9 +119,9 @@ impl Database {
     /// Returns any RocksDB error, in which case nothing was written.
     pub fn write(&self, changes: &Changes, record: &AppliedRecord) -> io::Result<()> {
         let rows = changes.rows();
-        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + HEAD_BYTES).sum();
+        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + ROW_OVERHEAD_BYTES).sum();
         // Preallocate the batch, because growing it row by row would repeatedly copy it and fault in new pages.
-        let mut batch = WriteBatch::with_capacity_bytes(bytes + LAST_BYTES);
+        let mut batch = WriteBatch::with_capacity_bytes(bytes + BATCH_OVERHEAD_BYTES);
         for (key, value) in rows {
             debug_assert_ne!(key.first(), Some(&SERVER_TAG), "the registry must not write the server's rows");
             match value {
@@ -130,7 +130,7 @@ impl Database {
             }
         }
         batch.put(APPLIED_KEY, record.encode());
-        self.db().write_opt(batch, &unlogged()).map_err(storage)
+        self.db().write_opt(batch, &without_wal()).map_err(storage)
     }
 
     /// Loads the registry from its rows and verifies its digest against the stored one.
@@ -141,7 +141,7 @@ impl Database {
         let record = self.applied()?;
         let invalid = |error: LoadError| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
         let mut loading = StateLoader::default();
-        let mut rows = self.db().raw_iterator_opt(once_through());
+        let mut rows = self.db().raw_iterator_opt(full_scan_options());
         rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             if key.first() != Some(&SERVER_TAG) {
@@ -199,13 +199,13 @@ pub fn read_applied(db: &DB) -> io::Result<AppliedRecord> {
 /// # Errors
 /// Returns any RocksDB error, or `InvalidData` if a corrupt file would make RocksDB hang.
 pub fn open_checkpoint(path: &Path) -> io::Result<DB> {
-    refuse_hanging(path)?;
+    check_for_hanging_records(path)?;
     DB::open_for_read_only(&options(), path, false).map_err(storage)
 }
 
 /// Fails if a corrupt record would make RocksDB hang. The database has no write-ahead log, but its manifest uses the
 /// same record format.
-fn refuse_hanging(path: &Path) -> io::Result<()> {
+fn check_for_hanging_records(path: &Path) -> io::Result<()> {
     let hanging = find_hanging(path)?;
     hanging.map_or(Ok(()), |hanging| Err(io::Error::new(io::ErrorKind::InvalidData, hanging.to_string())))
 }
@@ -218,14 +218,14 @@ pub fn storage(error: rocksdb::Error) -> io::Error {
 
 /// Returns the read options for a full scan. It bypasses the block cache so that it does not evict frequently read
 /// blocks.
-fn once_through() -> ReadOptions {
+fn full_scan_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_readahead_size(READAHEAD_BYTES);
     options
 }
 
-fn unlogged() -> WriteOptions {
+fn without_wal() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.disable_wal(true);
     options
@@ -246,8 +246,8 @@ fn options() -> Options {
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
-    let further = [TIDIED_LATE, INSERT_HINTS, LARGE_BLOCKS].join(";");
-    steadily(options.get_options_from_string(further).expect("RocksDB knows these options"))
+    let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS, LARGE_BLOCKS].join(";");
+    steadily(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
 }
 
 #[cfg(test)]

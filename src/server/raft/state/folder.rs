@@ -13,7 +13,7 @@ use remuda_daemon::atomic_file::{AtomicFile, Durability};
 
 use crate::raft::types::{LogId, term_of};
 
-const POINTER: &str = "CURRENT";
+const CURRENT_FILE: &str = "CURRENT";
 
 /// The state directory of one replica.
 #[derive(Debug, Clone)]
@@ -57,14 +57,14 @@ impl Folder {
     /// # Errors
     /// Fails if the `CURRENT` file cannot be read or is malformed.
     pub fn current(&self) -> io::Result<Option<u64>> {
-        let text = match fs::read_to_string(self.root.join(POINTER)) {
+        let text = match fs::read_to_string(self.root.join(CURRENT_FILE)) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
         let number = text.trim().strip_prefix("db-").and_then(|digits| digits.parse().ok());
         let number = number.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("{POINTER} holds `{}`, not db-<number>", text.trim()))
+            io::Error::new(io::ErrorKind::InvalidData, format!("{CURRENT_FILE} holds `{}`, not db-<number>", text.trim()))
         })?;
         Ok(Some(number))
     }
@@ -74,7 +74,7 @@ impl Folder {
     /// # Errors
     /// Returns any file system error, in which case the old database remains current.
     pub fn switch(&self, number: u64) -> io::Result<()> {
-        write_atomically(&self.root.join(POINTER), format!("db-{number:08}\n").as_bytes())
+        write_atomically(&self.root.join(CURRENT_FILE), format!("db-{number:08}\n").as_bytes())
     }
 
     /// Returns the paths of the snapshots on disk, newest first.
@@ -82,7 +82,7 @@ impl Folder {
     /// # Errors
     /// Returns any file system error.
     pub fn snapshots(&self) -> io::Result<Vec<PathBuf>> {
-        let mut found = self.named("snap-")?;
+        let mut found = self.entries_with_prefix("snap-")?;
         found.sort();
         found.reverse();
         Ok(found)
@@ -93,13 +93,13 @@ impl Folder {
     /// # Errors
     /// Returns any file system error.
     pub fn sweep(&self, current: u64) -> io::Result<()> {
-        let mut leftovers = self.named("incoming-")?;
-        leftovers.extend(self.named("building-")?);
-        leftovers.extend(self.named("db-")?.into_iter().filter(|path| *path != self.database(current)));
+        let mut leftovers = self.entries_with_prefix("incoming-")?;
+        leftovers.extend(self.entries_with_prefix("building-")?);
+        leftovers.extend(self.entries_with_prefix("db-")?.into_iter().filter(|path| *path != self.database(current)));
         leftovers.into_iter().try_for_each(fs::remove_dir_all)
     }
 
-    fn named(&self, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    fn entries_with_prefix(&self, prefix: &str) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for item in fs::read_dir(&self.root)? {
             let item = item?;
@@ -148,7 +148,7 @@ mod tests {
     use crate::raft::types::log_id;
 
     #[test]
-    fn the_pointer_is_replaced_and_litter_goes() {
+    fn switches_current_database_and_sweeps_leftovers() {
         let temporary = tempfile::tempdir().unwrap();
         let folder = Folder::new(temporary.path());
         assert_eq!(folder.current().unwrap(), None);
@@ -165,7 +165,7 @@ mod tests {
         folder.sweep(2).unwrap();
         assert!(!folder.database(1).exists() && !folder.incoming(1).exists() && !folder.building(9).exists());
         assert_eq!(folder.snapshots().unwrap(), [folder.snapshot(&log_id(1, 10)), folder.snapshot(&log_id(2, 7))]);
-        fs::write(folder.root().join(POINTER), "db-x").unwrap();
+        fs::write(folder.root().join(CURRENT_FILE), "db-x").unwrap();
         assert!(folder.current().is_err(), "a damaged pointer is not mistaken for a new directory");
     }
 }

@@ -28,7 +28,7 @@ use super::database::Database;
 use super::folder::{sync_files, sync_folder};
 use super::manifest::{MANIFEST, SnapshotDir, read_meta};
 use super::record::AppliedRecord;
-use super::shared::{Applied, Open, Shared, cluster_of};
+use super::shared::{Applied, CurrentDatabase, Shared, cluster_of};
 use crate::failpoint;
 use crate::raft::types::{SnapshotMeta, term_of};
 
@@ -40,8 +40,8 @@ pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot:
     let _installing = InstallGuard::begin(shared);
     let _exclusive = shared.snapshots.lock().await;
     let (worker, meta) = (Arc::clone(shared), meta.clone());
-    let done = tokio::task::spawn_blocking(move || install_now(&worker, &meta, snapshot)).await;
-    done.map_err(io::Error::other)?
+    let result = tokio::task::spawn_blocking(move || install_blocking(&worker, &meta, snapshot)).await;
+    result.map_err(io::Error::other)?
 }
 
 /// A guard that records that a snapshot installation is in progress until it is dropped.
@@ -78,12 +78,12 @@ fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     Ok(())
 }
 
-fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
+fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let started = Instant::now();
     if snapshot.meta() != meta {
         return Err(invalid(format!("the snapshot ends at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
     }
-    let kept = keep(shared, snapshot)?;
+    let kept = persist_snapshot(shared, snapshot)?;
     let number = shared.open.read().number + 1;
     let path = shared.folder.database(number);
     if path.exists() {
@@ -104,7 +104,7 @@ fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> i
     shared.folder.switch(number)?;
     failpoint::hit("state.install.after_switch");
     let revision = record.revision();
-    swap(shared, Open::new(number, database)?, state, record);
+    swap_state(shared, CurrentDatabase::new(number, database)?, state, record);
     replace_newest(shared, kept);
     shared.metrics.snapshot_install_seconds.observe(started.elapsed().as_secs_f64());
     tracing::info!(revision, took_ms = started.elapsed().as_millis() as u64, "installed a snapshot");
@@ -112,28 +112,28 @@ fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> i
 }
 
 /// Verifies the snapshot's files and moves its directory to its permanent name.
-fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
+fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     check_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
     manifest.verify(snapshot.path())?;
     let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot contains no log entries".to_owned()))?;
-    let place = shared.folder.snapshot(&id);
-    if place == snapshot.path() {
+    let final_path = shared.folder.snapshot(&id);
+    if final_path == snapshot.path() {
         return Ok(snapshot);
     }
     manifest.write(snapshot.path())?;
     sync_files(snapshot.path())?;
     failpoint::hit("state.install.before_keep");
-    if place.exists() {
+    if final_path.exists() {
         // An existing snapshot at the same entry has the same state. Keep it, because it may be in the middle of a
         // transfer.
-        return super::manifest::open(&place);
+        return super::manifest::open(&final_path);
     }
-    fs::rename(snapshot.path(), &place)?;
+    fs::rename(snapshot.path(), &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.after_keep");
-    let meta = read_meta(&place)?;
-    Ok(SnapshotDir::new(place, manifest, meta, false))
+    let meta = read_meta(&final_path)?;
+    Ok(SnapshotDir::new(final_path, manifest, meta, false))
 }
 
 /// Creates a database directory from a checkpoint. Table files are immutable and are hard-linked, and other files are
@@ -155,14 +155,14 @@ pub(in crate::raft) fn link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn swap(shared: &Shared, open: Open, state: State, record: AppliedRecord) {
+fn swap_state(shared: &Shared, open: CurrentDatabase, state: State, record: AppliedRecord) {
     let revision = Revision(record.revision());
     let term = record.last_applied.as_ref().map_or(0, term_of);
-    let mut hot = shared.hot.write();
+    let mut registry = shared.registry.write();
     let old = std::mem::replace(&mut *shared.open.write(), open);
-    let replaced = std::mem::replace(&mut *hot, state);
+    let replaced = std::mem::replace(&mut *registry, state);
     *shared.record.lock() = record;
-    drop(hot);
+    drop(registry);
     // Dropping a million workers is slow, so do it after releasing the lock.
     drop(replaced);
     old.database.retire();

@@ -43,9 +43,9 @@ use crate::raft_runtime::run_blocking;
 /// that callers have received.
 pub(crate) const APPLY_CHUNK_ENTRIES: usize = 64;
 /// The number of events from which publishing counts as blocking work, because each event may write a log line.
-const MANY_EVENTS: usize = 256;
+const BLOCKING_PUBLISH_EVENTS: usize = 256;
 /// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
-const TURN: Duration = Duration::from_millis(5);
+const YIELD_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The Raft state machine, which applies committed entries to the registry.
 pub struct StateMachine {
@@ -64,18 +64,18 @@ impl StateMachine {
     }
 
     /// Applies one entry in memory. The results of its commands are returned only if `awaited` is `true`.
-    fn step(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
+    fn apply_entry(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
         let id = entry.log_id;
         let (revision, term) = (Revision(id.index), term_of(&id));
         let mut answer = Answer { revision: id.index, term, ..Answer::default() };
-        let (mut events, mut ordered, mut executed, mut is_mark, mut small) = (Vec::new(), None, None, false, true);
+        let (mut events, mut decoded_frame, mut executed, mut is_mark, mut is_small) = (Vec::new(), None, None, false, true);
         let frame = match &entry.payload {
             EntryPayload::Normal(payload) => {
-                Some(Frame::decode(payload.bytes()).map_err(|error| unknown(&id, payload, &error))?)
+                Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
-        let mut hot = self.shared.change();
+        let mut registry = self.shared.lock_for_write();
         let mut record = self.shared.record.lock();
         let last = record.last_applied.as_ref();
         assert!(last.is_none_or(|last| id.index > last.index), "entries are applied in order, each once");
@@ -83,18 +83,18 @@ impl StateMachine {
             (EntryPayload::Membership(membership), _) => {
                 // Skip a joint membership, because the final membership always follows it.
                 if let [voters] = membership.get_joint_config().as_slice() {
-                    remuda_registry::apply_membership(&mut hot, voters.iter().copied().map(ReplicaId).collect());
+                    remuda_registry::apply_membership(&mut registry, voters.iter().copied().map(ReplicaId).collect());
                 }
                 record.membership = StoredMembership::new(Some(id), membership);
             }
             (EntryPayload::Normal(payload), Some(mut frame)) => {
                 let asked = frame.requests.len();
                 if failpoint::fails("state.apply.corrupt") {
-                    frame.requests.push(defect(self.shared.identity.replica));
+                    frame.requests.push(diverging_request(self.shared.identity.replica));
                 }
-                small = frame.requests.iter().all(|request| request.command.is_small());
-                let mut apply = || remuda_registry::apply(&mut hot, revision, term, &frame);
-                let mut applied = if small { apply() } else { run_blocking(apply) };
+                is_small = frame.requests.iter().all(|request| request.command.is_small());
+                let mut apply = || remuda_registry::apply(&mut registry, revision, term, &frame);
+                let mut applied = if is_small { apply() } else { run_blocking(apply) };
                 applied.results.truncate(asked);
                 is_mark = applied.mark;
                 if awaited {
@@ -104,29 +104,29 @@ impl StateMachine {
                 events = applied.events;
                 let (results, repeated, ends) = (applied.results, applied.repeated, applied.ends);
                 let bytes = payload.bytes().clone();
-                (ordered, executed) =
+                (decoded_frame, executed) =
                     (Some(frame), Some(Arc::new(EntryCommands { frame: bytes, results, repeated, ends })));
             }
             (EntryPayload::Blank | EntryPayload::Normal(_), _) => {}
         }
         record.last_applied = Some(id);
-        let of_each_entry = self.shared.entry_digests.load(Ordering::Relaxed);
-        let digest = (is_mark || of_each_entry).then(|| {
+        let digest_every_entry = self.shared.entry_digests.load(Ordering::Relaxed);
+        let digest = (is_mark || digest_every_entry).then(|| {
             let mut settle = || {
-                hot.settle_digest();
-                hot.digest()
+                registry.settle_digest();
+                registry.digest()
             };
             // Without per-entry digests, a mark has to hash everything that changed since rows were last written, which
             // may be slow.
-            if small && of_each_entry { settle() } else { run_blocking(settle) }
+            if is_small && digest_every_entry { settle() } else { run_blocking(settle) }
         });
         if let Some(digest) = digest.filter(|_| is_mark) {
             self.marks.push(Mark { revision, digest });
         }
-        let log_time = hot.log_time();
-        drop((record, hot));
+        let log_time = registry.log_time();
+        drop((record, registry));
         let (events, again) = (events.into(), id.index <= self.log.committed_at_open());
-        let frame = ordered;
+        let frame = decoded_frame;
         self.unpublished.push(AppliedEntry { revision, term, log_time, digest, events, frame, executed, again });
         Ok(answer)
     }
@@ -138,7 +138,7 @@ impl StateMachine {
         let events: usize = self.unpublished.iter().map(|published| published.events.len()).sum();
         let (unpublished, sink) = (self.unpublished.drain(..), &self.shared.sink);
         let publish = || unpublished.for_each(|published| sink.published(published));
-        if events < MANY_EVENTS {
+        if events < BLOCKING_PUBLISH_EVENTS {
             publish()
         } else {
             run_blocking(publish)
@@ -172,12 +172,12 @@ impl StateMachine {
 
 /// Returns a request that creates a pool only on this replica. Tests use it to simulate a bug that makes the state
 /// diverge.
-fn defect(replica: u64) -> Request {
+fn diverging_request(replica: u64) -> Request {
     let pool = PoolId::from(format!("only-on-{replica}"));
     Request::unmarked(Command::CreatePool { pool, spec: Box::default(), actor: "a defect".into() })
 }
 
-fn unknown(id: &LogId, payload: &Payload, error: &remuda_registry::frame::FrameError) -> io::Error {
+fn undecodable_entry_error(id: &LogId, payload: &Payload, error: &remuda_registry::frame::FrameError) -> io::Error {
     let text =
         format!("this version of remuda does not understand log entry {id} ({payload}) and stops before it: {error}");
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -198,20 +198,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         // RocksDB may flush the state at any time, so any truncation that preceded these entries must be on disk first.
         self.log.truncations_synced().await?;
-        let mut turn = Instant::now();
+        let mut last_yield = Instant::now();
         while let Some((entry, responder)) = entries.try_next().await? {
-            let answer = self.step(entry, responder.is_some())?;
+            let answer = self.apply_entry(entry, responder.is_some())?;
             if let Some(responder) = responder {
                 responder.send(answer);
             }
-            let over = turn.elapsed() >= TURN;
-            if over || self.unpublished.len() >= APPLY_CHUNK_ENTRIES {
+            let should_yield = last_yield.elapsed() >= YIELD_INTERVAL;
+            if should_yield || self.unpublished.len() >= APPLY_CHUNK_ENTRIES {
                 self.publish();
             }
-            if over {
+            if should_yield {
                 self.write_rows().await?;
                 tokio::task::yield_now().await;
-                turn = Instant::now();
+                last_yield = Instant::now();
             }
         }
         self.publish();

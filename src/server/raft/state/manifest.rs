@@ -65,7 +65,7 @@ impl Manifest {
         for item in fs::read_dir(path)? {
             let item = item?;
             let name = item.file_name().to_string_lossy().into_owned();
-            if !item.file_type()?.is_file() || is_litter(&name) {
+            if !item.file_type()?.is_file() || is_excluded_file(&name) {
                 continue;
             }
             let (length, blake3) = hash(&item.path())?;
@@ -123,7 +123,7 @@ impl Manifest {
 
 /// Returns `true` for files that the manifest does not list: the manifest itself, and the lock and log files that
 /// RocksDB creates on opening.
-fn is_litter(name: &str) -> bool {
+fn is_excluded_file(name: &str) -> bool {
     name == MANIFEST || name == "LOCK" || name == "LOG" || name.starts_with("LOG.old")
 }
 
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_notices_every_kind_of_damage() {
+    fn verification_detects_changed_and_missing_files() {
         let temporary = tempfile::tempdir().unwrap();
         let file = temporary.path().join("1.sst");
         fs::write(&file, [7; 1000]).unwrap();

@@ -137,7 +137,7 @@ mod tests {
     use crate::raft::types::{Member, Membership, log_id};
 
     #[test]
-    fn rows_come_back_as_they_went() {
+    fn rows_round_trip() {
         let member = Member { peer: "a:1".into(), client: "a:2".into(), store_id: StoreId(7) };
         let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, member)])).unwrap();
         let record = AppliedRecord {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_row_is_an_error_at_every_length() {
+    fn truncated_row_fails_to_decode_at_every_length() {
         let bytes = AppliedRecord { last_applied: Some(log_id(3, 9)), ..Default::default() }.encode();
         for length in 0..bytes.len() {
             assert!(AppliedRecord::decode(&bytes[..length]).is_err(), "cut to {length}");

@@ -43,23 +43,23 @@ struct Range {
 }
 
 /// The number of reader threads in this process that still hold their database.
-static RUNNING: Mutex<usize> = Mutex::new(0);
-static ENDED: Condvar = Condvar::new();
+static READER_THREADS: Mutex<usize> = Mutex::new(0);
+static READER_EXITED: Condvar = Condvar::new();
 
 /// A guard that counts a reader thread as running until it is dropped.
-struct Running;
+struct ReaderThreadGuard;
 
-impl Running {
+impl ReaderThreadGuard {
     fn begin() -> Self {
-        *RUNNING.lock() += 1;
+        *READER_THREADS.lock() += 1;
         Self
     }
 }
 
-impl Drop for Running {
+impl Drop for ReaderThreadGuard {
     fn drop(&mut self) {
-        *RUNNING.lock() -= 1;
-        ENDED.notify_all();
+        *READER_THREADS.lock() -= 1;
+        READER_EXITED.notify_all();
     }
 }
 
@@ -68,7 +68,7 @@ impl Drop for Running {
 /// A reader thread usually holds the last handle and closes the database after all tasks have ended. RocksDB aborts the
 /// process if it exits during that close.
 pub fn wait_until_closed(limit: Duration) {
-    ENDED.wait_while_for(&mut RUNNING.lock(), |running| *running > 0, limit);
+    READER_EXITED.wait_while_for(&mut READER_THREADS.lock(), |running| *running > 0, limit);
 }
 
 /// A handle to the thread that takes and reads snapshots of one open database.
@@ -85,7 +85,7 @@ impl RowReader {
     /// Fails if the thread cannot be spawned.
     pub fn start(database: Arc<Database>) -> io::Result<RowReader> {
         let (requests, queue) = mpsc::channel();
-        let running = Running::begin();
+        let running = ReaderThreadGuard::begin();
         std::thread::Builder::new().name("rows".to_owned()).spawn(move || {
             serve(&database, &queue);
             drop(database);
@@ -102,8 +102,8 @@ impl RowReader {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         // Create the guard before sending the request, so that the snapshot is released even if the caller is cancelled
         // or gets an error.
-        let held = Held { number, requests: self.requests.clone() };
-        let revision = ask(&self.requests, |reply| RowRequest::Take(number, reply)).await?;
+        let held = SnapshotGuard { number, requests: self.requests.clone() };
+        let revision = send_request(&self.requests, |reply| RowRequest::Take(number, reply)).await?;
         Ok(Rows { held: Arc::new(held), revision })
     }
 }
@@ -112,12 +112,12 @@ impl RowReader {
 /// space, so avoid holding it longer than necessary.
 #[derive(Clone)]
 pub struct Rows {
-    held: Arc<Held>,
+    held: Arc<SnapshotGuard>,
     revision: Revision,
 }
 
 /// A guard that releases a snapshot on the reader thread when it is dropped.
-struct Held {
+struct SnapshotGuard {
     number: u64,
     requests: mpsc::Sender<RowRequest>,
 }
@@ -133,7 +133,7 @@ impl Rows {
     /// # Errors
     /// Returns any RocksDB error.
     pub async fn get(&self, key: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
-        ask(&self.held.requests, |reply| RowRequest::Get(self.held.number, key, reply)).await
+        send_request(&self.held.requests, |reply| RowRequest::Get(self.held.number, key, reply)).await
     }
 
     /// Returns up to `limit` rows with `from <= key < until`, in key order.
@@ -141,18 +141,18 @@ impl Rows {
     /// # Errors
     /// Returns any RocksDB error.
     pub async fn scan(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
-        ask(&self.held.requests, |reply| RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)).await
+        send_request(&self.held.requests, |reply| RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)).await
     }
 }
 
-impl Drop for Held {
+impl Drop for SnapshotGuard {
     fn drop(&mut self) {
         // The send fails only if the thread has exited, in which case there is nothing to release.
         let _ = self.requests.send(RowRequest::Release(self.number));
     }
 }
 
-async fn ask<T>(
+async fn send_request<T>(
     requests: &mpsc::Sender<RowRequest>,
     request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> RowRequest,
 ) -> io::Result<T> {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_given_up_leaves_no_snapshot() {
+    async fn cancelled_call_releases_its_snapshot() {
         let temporary = tempfile::tempdir().unwrap();
         let database = Arc::new(Database::open(temporary.path(), true).unwrap());
         let reader = RowReader::start(Arc::clone(&database)).unwrap();

@@ -52,14 +52,14 @@ mod limits {
 
     /// The range for the number of changed rows that are buffered before a write, which is between a few MB and tens of
     /// MB. With fewer, busy replicas would all simultaneously write rows that soon change again or are deleted.
-    pub(super) const CHANGES: RangeInclusive<usize> = 16_384..=100_000;
+    pub(super) const BUFFERED_CHANGES: RangeInclusive<usize> = 16_384..=100_000;
     /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
     /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
     /// fit in the CPU cache.
-    pub(super) const TAKING: Duration = Duration::from_millis(10);
+    pub(super) const COLLECT_TIME_TARGET: Duration = Duration::from_millis(10);
     /// The longest time for which changes are buffered. By then, most request results have been dropped and most short
     /// returns have finished. Unwritten changes are applied again after a crash, which takes less time than this.
-    pub(super) const KEPT: Duration = Duration::from_secs(1);
+    pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 /// The progress of writes to the state database.
@@ -76,7 +76,7 @@ pub(super) struct DatabaseProgress {
 pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
-    pub(super) hot: RwLock<State>,
+    pub(super) registry: RwLock<State>,
     /// The last entry applied to `registry`. It changes only under that lock, and its digest is updated when rows are
     /// written.
     pub(super) record: Mutex<AppliedRecord>,
@@ -85,12 +85,12 @@ pub struct Shared {
     /// The time at which changes were last collected for the database.
     taken_at: Mutex<Instant>,
     /// The number of buffered row changes at which a write is due.
-    kept: AtomicUsize,
+    buffer_limit: AtomicUsize,
     /// The number of database writes that have started.
     writes_begun: AtomicU64,
     /// The number of database writes that have succeeded.
     writes_done: AtomicU64,
-    pub(super) open: RwLock<Open>,
+    pub(super) open: RwLock<CurrentDatabase>,
     pub(super) applied: watch::Sender<Applied>,
     pub(crate) sink: Arc<dyn Sink>,
     pub(super) marks: mpsc::UnboundedSender<Mark>,
@@ -118,15 +118,15 @@ pub struct Shared {
 }
 
 /// The current state database and its reader thread.
-pub(super) struct Open {
+pub(super) struct CurrentDatabase {
     pub(super) number: u64,
     pub(super) database: Arc<Database>,
     pub(super) reader: RowReader,
 }
 
-impl Open {
-    pub(super) fn new(number: u64, database: Arc<Database>) -> io::Result<Open> {
-        Ok(Open { number, reader: RowReader::start(Arc::clone(&database))?, database })
+impl CurrentDatabase {
+    pub(super) fn new(number: u64, database: Arc<Database>) -> io::Result<CurrentDatabase> {
+        Ok(CurrentDatabase { number, reader: RowReader::start(Arc::clone(&database))?, database })
     }
 }
 
@@ -161,18 +161,18 @@ impl Shared {
         let shared = Shared {
             folder,
             identity,
-            hot: RwLock::new(state),
+            registry: RwLock::new(state),
             written: Mutex::new(DatabaseProgress {
                 last: record.last_applied,
                 failed: false,
                 spare: Changes::default(),
             }),
             taken_at: Mutex::new(Instant::now()),
-            kept: AtomicUsize::new(*limits::CHANGES.start()),
+            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES.start()),
             writes_begun: AtomicU64::new(0),
             writes_done: AtomicU64::new(0),
             record: Mutex::new(record),
-            open: RwLock::new(Open::new(number, database)?),
+            open: RwLock::new(CurrentDatabase::new(number, database)?),
             applied: watch::Sender::new(applied),
             sink,
             marks,
@@ -203,32 +203,32 @@ impl Shared {
     }
 
     /// Reads the in-memory registry. This blocks the application of entries, so use it only for lookups of single keys.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.hot.read())
+    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.registry.read())
     }
 
     /// Like [`Shared::read`], but for tasks on Raft's runtime. Other tasks keep running while this waits for the lock.
-    pub(crate) fn read_blocking<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        let hot = self.hot.try_read().unwrap_or_else(|| run_blocking(|| self.hot.read()));
-        look(&hot)
+    pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        let registry = self.registry.try_read().unwrap_or_else(|| run_blocking(|| self.registry.read()));
+        read(&registry)
     }
 
     /// Locks the registry for writing. Other tasks on Raft's runtime keep running while this waits for readers, which
     /// can take long if a reader's thread is descheduled.
-    pub(super) fn change(&self) -> RwLockWriteGuard<'_, State> {
-        self.hot.try_write().unwrap_or_else(|| run_blocking(|| self.hot.write()))
+    pub(super) fn lock_for_write(&self) -> RwLockWriteGuard<'_, State> {
+        self.registry.try_write().unwrap_or_else(|| run_blocking(|| self.registry.write()))
     }
 
     /// Returns the revision last applied in memory and the registry's digest at that revision.
     pub fn standing(&self) -> (Revision, Digest) {
-        let hot = self.hot.read();
-        (Revision(self.record.lock().revision()), hot.digest())
+        let registry = self.registry.read();
+        (Revision(self.record.lock().revision()), registry.digest())
     }
 
     /// Returns `true` if the buffered changes should now be written to the database.
     pub(super) fn rows_are_due(&self) -> bool {
-        self.taken_at.lock().elapsed() >= limits::KEPT
-            || self.read_blocking(State::changes_count) >= self.kept.load(Ordering::Relaxed)
+        self.taken_at.lock().elapsed() >= limits::WRITE_INTERVAL
+            || self.read_blocking(State::changes_count) >= self.buffer_limit.load(Ordering::Relaxed)
     }
 
     /// Writes all in-memory changes since the last call to the database, as one batch.
@@ -242,25 +242,25 @@ impl Shared {
 
     /// Like [`Shared::write_rows`], but calls `on_taken` as soon as the changes have been collected and the registry
     /// may change again.
-    pub(super) fn write_rows_and(&self, go_on: impl FnOnce()) -> io::Result<()> {
+    pub(super) fn write_rows_and(&self, on_taken: impl FnOnce()) -> io::Result<()> {
         let mut written = self.written.lock();
         if written.failed {
             return Err(io::Error::other("an earlier write to the state database failed"));
         }
         let (changes, record, database) = {
-            let mut hot = self.hot.write();
+            let mut registry = self.registry.write();
             let mut record = self.record.lock();
             if record.last_applied == written.last {
                 return Ok(());
             }
-            let (count, began) = (hot.changes_count(), Instant::now());
-            let changes = hot.swap_changes(std::mem::take(&mut written.spare));
+            let (count, started) = (registry.changes_count(), Instant::now());
+            let changes = registry.swap_changes(std::mem::take(&mut written.spare));
             *self.taken_at.lock() = Instant::now();
-            self.kept.store(changes_to_keep(count, began.elapsed()), Ordering::Relaxed);
-            record.digest = hot.digest();
+            self.buffer_limit.store(next_buffer_limit(count, started.elapsed()), Ordering::Relaxed);
+            record.digest = registry.digest();
             (changes, record.clone(), Arc::clone(&self.open.read().database))
         };
-        go_on();
+        on_taken();
         self.writes_begun.fetch_add(1, Ordering::Relaxed);
         failpoint::hit("state.apply.before_write");
         let done = database.write(&changes, &record);
@@ -328,9 +328,9 @@ impl Shared {
 }
 
 /// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
-fn changes_to_keep(taken: usize, took: Duration) -> usize {
-    let in_time = taken as f64 * limits::TAKING.as_secs_f64() / took.as_secs_f64();
-    (in_time as usize).clamp(*limits::CHANGES.start(), *limits::CHANGES.end())
+fn next_buffer_limit(taken: usize, took: Duration) -> usize {
+    let in_time = taken as f64 * limits::COLLECT_TIME_TARGET.as_secs_f64() / took.as_secs_f64();
+    (in_time as usize).clamp(*limits::BUFFERED_CHANGES.start(), *limits::BUFFERED_CHANGES.end())
 }
 
 /// Returns the cluster id, or an empty string before bootstrap.
@@ -344,55 +344,55 @@ mod tests {
     use crate::raft::tests::machine::{blank, fresh};
 
     #[test]
-    fn the_state_machine_waits_for_rows_only_when_it_is_time_for_the_next() {
+    fn apply_waits_for_a_hung_write_only_when_the_next_is_due() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let mut apply = |index| {
             let entry = futures_util::stream::iter([Ok((blank(1, index), None))]);
-            runtime.block_on(async { tokio::time::timeout(limits::KEPT / 4, machine.apply(entry)).await })
+            runtime.block_on(async { tokio::time::timeout(limits::WRITE_INTERVAL / 4, machine.apply(entry)).await })
         };
         let writing = shared.written.lock();
         *shared.taken_at.lock() = Instant::now();
         apply(1).expect("it is not time").unwrap();
-        *shared.taken_at.lock() -= limits::KEPT;
+        *shared.taken_at.lock() -= limits::WRITE_INTERVAL;
         assert!(apply(2).is_err(), "a write that hangs would go unnoticed");
         drop(writing);
         apply(3).expect("the disk has recovered").unwrap();
     }
 
     #[test]
-    fn no_more_changes_are_kept_than_can_be_taken_in_time() {
-        let kept = |taken, millis| changes_to_keep(taken, Duration::from_millis(millis));
-        assert_eq!([kept(20_000, 5), kept(40_000, 20)], [40_000, 20_000]);
-        assert_eq!([kept(100_000, 1), kept(16_384, 100), kept(0, 0)], [100_000, 16_384, 16_384]);
+    fn buffer_limit_adapts_to_collection_time() {
+        let buffer_limit = |taken, millis| next_buffer_limit(taken, Duration::from_millis(millis));
+        assert_eq!([buffer_limit(20_000, 5), buffer_limit(40_000, 20)], [40_000, 20_000]);
+        assert_eq!([buffer_limit(100_000, 1), buffer_limit(16_384, 100), buffer_limit(0, 0)], [100_000, 16_384, 16_384]);
     }
 
     #[test]
-    fn rows_are_due_when_as_many_have_changed_as_are_kept() {
+    fn write_is_due_at_the_buffer_limit() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let entry = futures_util::stream::iter([Ok((blank(1, 1), None))]);
         tokio::runtime::Runtime::new().unwrap().block_on(machine.apply(entry)).unwrap();
         *shared.taken_at.lock() = Instant::now();
         assert!(!shared.rows_are_due());
-        shared.kept.store(0, Ordering::Relaxed);
+        shared.buffer_limit.store(0, Ordering::Relaxed);
         assert!(shared.rows_are_due());
         shared.write_rows().unwrap();
         assert!(!shared.rows_are_due(), "the next ones would be written one by one");
     }
 
     #[test]
-    fn rafts_thread_goes_on_while_the_registry_is_taken() {
+    fn raft_runtime_keeps_running_while_registry_is_locked() {
         let (_guard, _log, _machine, shared) = fresh();
         let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         for writes in [false, true] {
             let (done, is_done) = std::sync::mpsc::channel();
-            let taken = shared.hot.write();
+            let taken = shared.registry.write();
             let waits = Arc::clone(&shared);
             let task = raft.spawn(async move {
                 tokio::spawn(async move { done.send(()).unwrap() });
-                if writes { drop(waits.change()) } else { waits.read_blocking(|_| ()) }
+                if writes { drop(waits.lock_for_write()) } else { waits.read_blocking(|_| ()) }
             });
             is_done.recv_timeout(std::time::Duration::from_secs(10)).expect("its only thread waits");
             drop(taken);
@@ -401,11 +401,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_batch_follows_one_that_was_lost() {
+    async fn no_batch_is_written_after_a_failed_write() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let good = Arc::clone(&shared.open.read().database);
-        shared.open.write().database = Arc::new(Database::frozen(good.path()).unwrap());
+        shared.open.write().database = Arc::new(Database::open_read_only(good.path()).unwrap());
         // Ignore the result, because on a slow machine the state machine may attempt the failing write itself.
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 1), None))])).await);
         shared.write_rows().unwrap_err();
