@@ -101,9 +101,9 @@ impl UnfinishedDir {
 
     /// Closes the database and writes the replica's identity, which completes the directory.
     pub(super) fn complete(&self, database: Database) -> Result<(), DataDirError> {
-        database.set_identity(&self.identity).map_err(io_error("make the state"))?;
+        database.set_identity(&self.identity).map_err(io_error("create the state database"))?;
         drop(database);
-        self.state().switch(1).map_err(io_error("make the state"))?;
+        self.state().switch(1).map_err(io_error("create the state database"))?;
         failpoint::hit("identity.after_state");
         let Identity { replica, store } = self.identity;
         let text = format!("remuda store 1\nreplica {replica}\nstore {store}\n");
