@@ -1,21 +1,20 @@
-//! Many calls over one gRPC stream (multiplexing): the caller's half. Clients and agents use it towards replicas, and followers
-//! towards their leader.
+//! The client side of multiplexing many calls over one gRPC stream. Clients and agents use it to call replicas, and
+//! followers use it to call their leader.
 //!
-//! A gRPC call costs both sides several times as much as a small request in it. So calls go into a queue. Whenever the connection
-//! can send, it takes the whole queue as one message, and messages grow with the load. Answers are matched to calls by tag.
+//! A gRPC call costs both sides several times as much as the small request inside it. Calls therefore go into a queue.
+//! Whenever the connection can send, it takes the whole queue as one message, so messages grow with the load. Responses
+//! are matched to calls by tag.
 //!
 //! ```text
-//!   call ──tag──> queue ──all that has gathered──> message ──> server
-//!     ^                                                          │
-//!     └───────── by tag ──────── answers <─── messages <─────────┘
+//!   call ──tag──> queue ──all queued calls──> message ──> server
+//!     ^                                                     │
+//!     └───────── by tag ────── responses <─── messages <────┘
 //! ```
 //!
-//! Invariants
-//! * Every call ends once: with its answer, or with the stream.
-//! * A call that is [`Unanswered::Unsent`] had no effect, and will have none. One that was sent may have one, whatever ended the
-//!   stream.
-//!
-//! Never here: what a call means; retries.
+//! # Invariants
+//! * Every call completes exactly once, either with its response or when the stream ends.
+//! * A call that fails with [`Unanswered::Unsent`] has had no effect and never will. A call that was sent may have an
+//!   effect, no matter why the stream ended.
 
 pub mod server;
 
@@ -30,25 +29,27 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
-/// Bytes of calls or answers at which a message is full: a quarter of what a replica takes. A larger call goes alone.
+/// The maximum size of the calls or responses in one message, in bytes. It is a quarter of what a replica accepts. A
+/// larger call gets a message to itself.
 pub const MESSAGE_BYTES: usize = 1 << 20;
 
-/// How a stream gathers its calls, and when it ends.
+/// The settings that control how a stream batches its calls and when it closes.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// The most calls in one message.
+    /// The maximum number of calls in one message.
     pub calls: usize,
-    /// With so many calls in flight the sender yields once before it builds a message, so that callers who were woken by the last
-    /// answers can add theirs. Else tokio runs the sender right after the first of them, and each call is a message.
+    /// The number of calls in flight from which the sender yields once before building a message, so that callers woken
+    /// by the last responses can add their calls. Otherwise tokio runs the sender right after the first caller, and
+    /// each call gets its own message.
     pub crowd: usize,
-    /// The stream is closed after this time without a call.
+    /// The time without calls after which the stream is closed, or `None` to keep it open.
     pub idle: Option<Duration>,
 }
 
-/// Why a call has no answer.
+/// The reason why a call received no response.
 #[derive(Debug, Clone)]
 pub enum Unanswered {
-    /// The server has no such stream. Nothing was done.
+    /// The server does not implement this stream. The call had no effect.
     Unserved,
     /// The stream ended, for this reason, before the call was sent.
     Unsent(Status),
@@ -56,21 +57,22 @@ pub enum Unanswered {
     Lost(Status),
 }
 
-/// What becomes of a call. Dropping it before the call is sent takes the call back.
+/// A receiver for the outcome of a call. Dropping it before the call is sent cancels the call.
 pub type Answer<A> = oneshot::Receiver<Result<A, Unanswered>>;
 
 /// The state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Calls can be made.
+    /// The stream accepts calls.
     Open,
-    /// It is over.
+    /// The stream has ended.
     Ended,
-    /// There never was one: the server has no such stream.
+    /// The stream could not be opened because the server does not implement it.
     Unserved,
 }
 
-/// A stream of calls `C` with answers `A`. After this is dropped it ends with its last answer.
+/// A stream that multiplexes calls of type `C` with responses of type `A`. Once this handle is dropped, the stream ends
+/// after its last response.
 pub struct CallStream<C, A>(Arc<Mutex<Shared<C, A>>>);
 
 /// The messages to be sent, each a batch of calls.
@@ -78,23 +80,24 @@ pub struct Batches<C, A>(Arc<Mutex<Shared<C, A>>>);
 
 struct Shared<C, A> {
     rules: Rules,
-    /// Who waits for an answer, by tag.
+    /// The callers that are waiting for a response, by tag.
     callers: HashMap<u64, oneshot::Sender<Result<A, Unanswered>>>,
     /// Calls that are not sent yet, with their tags and sizes.
     queue: VecDeque<(u64, C, usize)>,
     last_tag: u64,
-    /// Woken when there is something to send.
+    /// The waker of the sending task, used when there is something to send.
     sender: Option<Waker>,
-    /// The sender has yielded since the queue was empty.
+    /// Whether the sender has yielded since the queue was last empty.
     yielded: bool,
-    /// There will be no more calls.
+    /// Whether the handle has been dropped, so that no more calls can be made.
     closed: bool,
-    /// Once it has ended: what a call that was not sent is told.
+    /// The error for unsent calls. It is set when the stream ends.
     ended: Option<Unanswered>,
 }
 
 impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
-    /// A stream that `open` makes: it sends the batches, and yields the answers of each message with their tags. Needs a tokio runtime.
+    /// Opens a call stream. `open` must send the batches to the server and return the stream of response messages, each
+    /// a list of tagged responses. Must be called within a tokio runtime.
     pub fn open<F, S>(rules: Rules, open: impl FnOnce(Batches<C, A>) -> F) -> Self
     where
         F: Future<Output = Result<S, Status>> + Send + 'static,
@@ -103,13 +106,15 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         let (callers, queue, last_tag, sender, yielded, closed, ended) = Default::default();
         let shared = Arc::new(Mutex::new(Shared { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
         let opening = open(Batches(Arc::clone(&shared)));
-        // Made here: a runtime that ends at once drops the task before it has begun.
+        // Create the guard before spawning, because a runtime that is shutting down may drop the task without polling
+        // it.
         let why = Unanswered::Unsent(Status::unavailable("the runtime that carried the stream was shut down"));
         let mut end = End { shared: Arc::clone(&shared), why };
         tokio::spawn(async move {
             end.why = match opening.await {
                 Ok(answers) => Unanswered::Unsent(hand_out(answers, &end.shared, rules.idle).await),
-                // Only here: once a stream is open, this code says nothing of what was done on it.
+                // `Unimplemented` proves that nothing happened only while opening. On an open stream, calls may already
+                // have run.
                 Err(status) if status.code() == Code::Unimplemented => Unanswered::Unserved,
                 Err(status) => Unanswered::Unsent(status),
             };
@@ -118,15 +123,15 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         Self(shared)
     }
 
-    /// Queues the call that `call` makes for a tag; with it, its size in bytes.
+    /// Queues a call. `call` receives the call's tag and returns the call with its size in bytes.
     ///
     /// # Errors
-    /// Those of `call`.
+    /// Returns the error from `call`.
     pub fn send<E>(&self, call: impl FnOnce(u64) -> Result<(C, usize), E>) -> Result<Answer<A>, E> {
         let (caller, answer) = oneshot::channel();
         let mut shared = self.0.lock();
         if let Some(ended) = &shared.ended {
-            // Its receiver is in this function.
+            // This cannot fail, because the receiver is still in scope.
             let _ = caller.send(Err(ended.clone()));
             return Ok(answer);
         }
@@ -139,7 +144,7 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         Ok(answer)
     }
 
-    /// Its state.
+    /// Returns the state of the stream.
     pub fn standing(&self) -> Standing {
         match self.0.lock().ended {
             None => Standing::Open,
@@ -164,8 +169,8 @@ impl<C, A> Shared<C, A> {
         }
     }
 
-    /// All calls that have gathered, as far as they fit. Those whose callers have given up are left out: where a server is slow,
-    /// their retries would crowd it the more.
+    /// Takes as many queued calls as fit into one message. Calls whose callers have given up are dropped, because they
+    /// would add to the load of a slow server along with their retries.
     fn next_batch(&mut self) -> Vec<C> {
         let (mut calls, mut bytes) = (Vec::new(), 0);
         while calls.len() < self.rules.calls
@@ -193,7 +198,7 @@ impl<C, A> Stream for Batches<C, A> {
         if !shared.yielded && !shared.queue.is_empty() && shared.callers.len() >= shared.rules.crowd {
             shared.yielded = true;
             drop(shared);
-            // It has this task woken after all that can run.
+            // Polling `yield_now` once schedules this task behind all other runnable tasks.
             let _ = pin!(tokio::task::yield_now()).poll(cx);
             return Poll::Pending;
         }
@@ -210,7 +215,7 @@ impl<C, A> Stream for Batches<C, A> {
     }
 }
 
-/// Hands out answers; returns why the stream ended.
+/// Delivers responses to their callers until the stream ends, and returns the reason why it ended.
 async fn hand_out<C, A>(
     mut messages: impl Stream<Item = Result<Vec<(u64, A)>, Status>> + Unpin,
     shared: &Mutex<Shared<C, A>>,
@@ -232,7 +237,7 @@ async fn hand_out<C, A>(
             Ok(Some(Err(status))) => return status,
             Ok(None) => return Status::unavailable("the replica ended the stream"),
             Err(_) if shared.callers.is_empty() => {
-                // Under the lock, so that no call is sent on a stream that ends.
+                // Mark the stream as ended while holding the lock, so that no new call is sent on it.
                 let status = Status::unavailable("nobody needs the stream");
                 shared.ended = Some(Unanswered::Unsent(status.clone()));
                 return status;
@@ -241,16 +246,16 @@ async fn hand_out<C, A>(
         }
         drop(shared);
         for (caller, answer) in answered.drain(..) {
-            // A caller may have given up.
+            // The send fails only if the caller has stopped waiting.
             let _ = caller.send(Ok(answer));
         }
     }
 }
 
-/// Ends a stream when it is dropped, which also happens when the runtime ends that carries it.
+/// A guard that fails all pending calls when it is dropped, including when the runtime shuts down.
 struct End<C, A> {
     shared: Arc<Mutex<Shared<C, A>>>,
-    /// What calls are told that were not sent.
+    /// The error to report for calls that were not sent.
     why: Unanswered,
 }
 
@@ -269,7 +274,7 @@ impl<C, A> Drop for End<C, A> {
                 Unanswered::Unsent(status) if tag < first_unsent => Unanswered::Lost(status.clone()),
                 why => why.clone(),
             };
-            // A caller may have given up.
+            // The send fails only if the caller has stopped waiting.
             let _ = caller.send(Err(why));
         }
     }
@@ -281,7 +286,7 @@ mod tests {
 
     use super::*;
 
-    /// A call is its tag and a number, and that number is its answer.
+    /// A test stream on which a call is a tag and a number, and the response is that number.
     type Numbers = CallStream<(u64, u64), u64>;
     type Messages = BoxStream<'static, Result<Vec<(u64, u64)>, Status>>;
 
@@ -291,7 +296,7 @@ mod tests {
         stream.send(|tag| Ok::<_, ()>(((tag, number), size))).unwrap()
     }
 
-    /// A server that answers each message, its last call first, and notes how many calls it had.
+    /// Opens a stream to a fake server that responds to each message in reverse order and records its number of calls.
     fn served(rules: Rules, seen: &Arc<Mutex<Vec<usize>>>) -> Numbers {
         let seen = Arc::clone(seen);
         Numbers::open(rules, |batches| async move {
@@ -307,7 +312,7 @@ mod tests {
         let seen = Arc::default();
         let stream = served(RULES, &seen);
         let mut answers: Vec<_> = (0..20).map(|number| send(&stream, number, 1)).collect();
-        // Its caller has given up.
+        // Simulate a caller that gives up.
         drop(answers.remove(7));
         for (number, answer) in (0..20).filter(|number| *number != 7).zip(answers) {
             assert_eq!(answer.await.unwrap().unwrap(), number);

@@ -1,15 +1,13 @@
-//! Write coalescing: the frames of a connection are buffered, and flushed together.
+//! Write coalescing, which buffers the frames of a connection and flushes them together.
 //!
-//! An HTTP/2 library writes whatever there is as soon as there is something. So a request is two writes, and two packets: its
-//! head, and then its message, which has to wait until the head was taken. The answer to an acquire is two, too: each large frame
-//! is handed over by itself, and the status follows. Where a log entry has the commands of many callers, their answers wake as
-//! many tasks; but the task that writes is woken by the first of them, and tokio has such a task run next: each answer is a write
-//! of its own. A write costs more than what is in it, and wakes the other side each time.
+//! An HTTP/2 library writes data as soon as it has any. A request thus takes two writes and two packets: its headers,
+//! and then its message. The response to an acquire takes two as well, because each large frame is written separately
+//! and the status follows. When one log entry holds the commands of many callers, their results wake as many tasks. The
+//! first of them wakes the writer task, which tokio runs next, so each response gets its own write. A write costs more
+//! than its content, and wakes the peer each time.
 //!
-//! Here frames are kept until they are flushed. Where more may follow at once, a flush waits until all tasks have run that can,
-//! however often it is asked for meanwhile. No timer holds anything back.
-//!
-//! Never here: what is written.
+//! This module buffers frames until they are flushed. If more may follow immediately, a flush first waits until all
+//! runnable tasks have run, no matter how often it is requested meanwhile. There is no timer.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -20,27 +18,28 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are kept until they are flushed, or one frame more.
+/// The number of buffered bytes at which the buffer is written without waiting for a flush. It can be exceeded by one
+/// frame.
 const KEPT: usize = 64 << 10;
 
 /// A connection whose writes are coalesced.
 pub struct CoalescedWrites<T, F> {
     io: T,
-    /// Whether more may follow at once.
+    /// A function that returns `true` if more writes may follow immediately.
     gathers: F,
-    /// What is not written yet. It has no memory while there is nothing: most connections are idle.
+    /// The buffered bytes. The buffer is freed when it is empty, because most connections are idle.
     kept: Vec<u8>,
-    /// How much of that is written.
+    /// The number of buffered bytes that have already been written.
     written: usize,
-    /// What the flush waits for, from its beginning to its end.
+    /// The yield that the current flush waits for. It is set until the flush completes.
     turn: Option<Arc<Turn>>,
 }
 
-/// The turn of all other tasks that can run. It is over when this is woken.
+/// A waker that records that all other runnable tasks have had their turn.
 #[derive(Default)]
 struct Turn {
     over: AtomicBool,
-    /// Who flushes.
+    /// The waker of the task that is flushing.
     task: AtomicWaker,
 }
 
@@ -52,12 +51,13 @@ impl Wake for Turn {
 }
 
 impl<T: AsyncWrite + Unpin, F> CoalescedWrites<T, F> {
-    /// Around `io`. `gathers` says whether more may follow at once of what is to be written.
+    /// Wraps `io`. `expects_more` returns `true` if more writes may follow immediately, in which case a flush waits for
+    /// them.
     pub fn new(io: T, gathers: F) -> Self {
         Self { io, gathers, kept: Vec::new(), written: 0, turn: None }
     }
 
-    /// Writes what is kept.
+    /// Writes the buffered bytes to the connection.
     fn poll_kept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.written < self.kept.len() {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.kept[self.written..]))? {
@@ -88,12 +88,13 @@ impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for CoalescedWri
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.turn.is_none() && !self.kept.is_empty() && (self.gathers)() {
             let turn = Arc::<Turn>::default();
-            // tokio wakes it after all that can run. The task itself is woken by each of them that has something to write.
+            // Yield with a separate waker, which tokio calls after all runnable tasks. The task's own waker also fires
+            // whenever one of them has something to write.
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&turn))));
             self.turn = Some(turn);
         }
         if let Some(turn) = &self.turn {
-            // First, so that an end between the two is not missed.
+            // Register the waker before checking the flag, so that a wakeup in between is not missed.
             turn.task.register(cx.waker());
             if !turn.over.load(Ordering::Acquire) {
                 return Poll::Pending;
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes five bytes at once, and notes them.
+    /// A fake connection that accepts up to five bytes per write and records each write.
     #[derive(Default)]
     struct Writes(Vec<Vec<u8>>);
 
@@ -136,7 +137,7 @@ mod tests {
         }
     }
 
-    /// Writes this, and flushes; whether that was done at once.
+    /// Writes `parts` and flushes. Returns `true` if the flush completed immediately.
     fn write<F: Fn() -> bool + Unpin>(connection: &mut CoalescedWrites<Writes, F>, parts: &[&[u8]]) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         for part in parts {

@@ -1,9 +1,8 @@
-//! A file as it was read, and the certificates and the key in it.
+//! Reads a file and parses the certificates and the private key in it.
 //!
-//! Invariants
-//! * What cannot be read is an error, and never passed over: the rest would be taken for the whole.
-//!
-//! Never here: when it is read again; whether its certificates are good.
+//! # Invariants
+//! * A section that cannot be parsed is an error. It is never skipped, because the remainder would be mistaken for the
+//!   whole file.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -18,10 +17,10 @@ use rustls::{CertificateError, Error, RootCertStore};
 use crate::pem::{self, Section};
 use crate::{TlsError, forms, provider};
 
-/// Bytes of a file at most: the CAs that a system trusts take a quarter of it.
+/// The size limit for a certificate or key file. A system's bundle of trusted CAs takes about a quarter of it.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// A file as it was read.
+/// The content of a certificate or key file, with its path for error messages.
 pub(crate) struct Content {
     path: PathBuf,
     pub(crate) bytes: Vec<u8>,
@@ -33,7 +32,7 @@ impl Content {
     /// # Errors
     /// It cannot be read, or is too large.
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
-        // It must not get into a message: that may go to a log.
+        // If the path is itself PEM data, keep it out of the error message, which may be logged.
         if forms::is_pem(path.as_os_str().as_encoded_bytes()) {
             return Err(TlsError("a certificate or key stands where the name of its file belongs".to_owned()));
         }
@@ -47,24 +46,24 @@ impl Content {
         Ok(Self { path: path.to_path_buf(), bytes })
     }
 
-    /// What was read elsewhere, under a name for errors.
+    /// Wraps `text` that was read elsewhere. `name` identifies it in errors.
     pub(crate) fn of(name: &Path, text: &str) -> Self {
         Self { path: name.to_path_buf(), bytes: text.as_bytes().to_vec() }
     }
 
-    /// The certificates in it.
+    /// Returns the certificates in the file.
     ///
     /// # Errors
-    /// There is none, or one is damaged.
+    /// Fails if there are none or one is damaged.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let text = self.text();
         self.certificates_of(&self.sections(&text)?).map(|found| found.into_iter().map(|(_, der)| der).collect())
     }
 
-    /// The certificates in it as CAs to trust.
+    /// Returns the certificates in the file as a store of trusted CAs.
     ///
     /// # Errors
-    /// One of them cannot be used.
+    /// Fails if one of them cannot be used as a CA.
     pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
         let (mut roots, text) = (RootCertStore::empty(), self.text());
         for (line, der) in self.certificates_of(&self.sections(&text)?)? {
@@ -73,10 +72,11 @@ impl Content {
         Ok(roots)
     }
 
-    /// The certificates in it, with their key in another file or the same. That of the key comes first, wherever it stands.
+    /// Combines this file's certificates with the private key in `key`, which may be the same file. The certificate
+    /// that matches the key is moved to the front of the chain.
     ///
     /// # Errors
-    /// One of them is damaged, or they do not fit together.
+    /// Fails if a certificate or the key is damaged, or if no certificate matches the key.
     pub(crate) fn with_key(&self, key: &Self) -> Result<CertifiedKey, TlsError> {
         let signs = provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
             key.bad("its key is of a kind that is not supported: RSA with 2,048 to 4,096 bits, ECDSA P-256 and P-384, and Ed25519 are")
@@ -89,10 +89,10 @@ impl Content {
         Ok(CertifiedKey::new(chain, signs))
     }
 
-    /// The private key in it.
+    /// Returns the private key in the file.
     ///
     /// # Errors
-    /// There is none, or one that cannot be read.
+    /// Fails if there is no key or it cannot be read.
     pub(crate) fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         let text = self.text();
         let sections = self.sections(&text)?;
@@ -111,7 +111,8 @@ impl Content {
         found.decode(found.label).map_err(|why| self.bad(why))
     }
 
-    /// Its text. PowerShell writes UTF-16.
+    /// Returns the file's text. It is decoded as UTF-16 if it has that byte order mark, as files written by PowerShell
+    /// do.
     fn text(&self) -> Cow<'_, str> {
         let Some(wide) = self.bytes.strip_prefix(b"\xff\xfe") else { return String::from_utf8_lossy(&self.bytes) };
         let units: Vec<u16> = wide.chunks_exact(2).map(|unit| u16::from_le_bytes([unit[0], unit[1]])).collect();
@@ -122,7 +123,7 @@ impl Content {
         pem::sections(text).map_err(|why| self.bad(why))
     }
 
-    /// The certificates of these sections, with their lines.
+    /// Decodes the certificates among `sections`, each with its line number.
     fn certificates_of(&self, sections: &[Section<'_>]) -> Result<Vec<(usize, CertificateDer<'static>)>, TlsError> {
         let mut found = Vec::new();
         for section in sections {
@@ -139,7 +140,7 @@ impl Content {
                     found.push((section.line, der));
                     continue;
                 }
-                // These have certificates, too.
+                // These formats contain certificates too, so tell the user how to convert them.
                 "TRUSTED CERTIFICATE" => "openssl x509",
                 "PKCS7" => "openssl pkcs7 -print_certs",
                 _ => continue,
@@ -157,13 +158,13 @@ impl Content {
         self.bad(forms::explain(&self.path, &self.bytes, &labels, wanted))
     }
 
-    /// What is wrong with it.
+    /// Returns an error about this file, prefixed with its path.
     pub(crate) fn bad(&self, why: impl std::fmt::Display) -> TlsError {
         TlsError(format!("{}: {why}", self.path.display()))
     }
 }
 
-/// Whether a key is that of a certificate.
+/// Returns `true` if `key` is the private key of the certificate `der`.
 fn belongs(key: &Arc<dyn SigningKey>, der: &CertificateDer<'static>) -> bool {
     CertifiedKey::new(vec![der.clone()], Arc::clone(key)).keys_match().is_ok()
 }

@@ -1,12 +1,11 @@
-//! Connections that are made with TLS: to whom a CA vouches for, to another replica, or to one known certificate.
+//! Outgoing TLS connections: to a server signed by a trusted CA, to another replica, or to one pinned certificate.
 //!
-//! tonic takes them from here, since it reads no changed files and knows no other way to trust. An error says whether nothing
-//! was sent, as that of a plain connection does.
+//! tonic gets its connections from this module, because it cannot reload changed files or use other kinds of trust. As
+//! with a plaintext connection, an error shows whether anything was sent.
 //!
-//! In TLS 1.3 a server refuses a certificate only after the client has seen the handshake succeed. So where one is shown, the
-//! connection counts as made once the server has sent something, which HTTP/2 servers do at once.
-//!
-//! Never here: calls; trying again.
+//! In TLS 1.3, a server rejects a client certificate only after the client has seen the handshake succeed. When a
+//! client certificate is presented, the connection therefore counts as established only once the server has sent
+//! something, which HTTP/2 servers do immediately.
 
 use std::io;
 use std::path::Path;
@@ -37,22 +36,23 @@ use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, Trust};
 use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
-/// For the handshake, after the connection. A server that many clients call at once, as after a failover, takes a while.
+/// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
+/// connect at once, as after a failover.
 const HANDSHAKE: Duration = Duration::from_secs(3);
 
-/// Who is trusted, and what is shown.
+/// The TLS configuration of a client: whom it trusts and which certificate it presents.
 #[derive(Debug)]
 struct Side {
     config: Arc<ClientConfig>,
-    /// The certificate that is shown, then those between it and the CA; none to servers that ask for none.
+    /// The client certificate followed by its intermediates. Empty if the client presents none.
     shown: Vec<CertificateDer<'static>>,
-    /// The name that the server's certificate must have; by default that of its endpoint.
+    /// The name that the server's certificate must have. If `None`, the endpoint's host is used.
     name: Option<ServerName<'static>>,
-    /// Set where a certificate is shown.
+    /// The CAs that are trusted for the server. Set only if the client presents a certificate.
     trust: Option<Trust>,
 }
 
-/// Makes connections with TLS. Clones read the same files.
+/// Opens TLS connections. Clones share the same certificate files.
 #[derive(Debug, Clone)]
 pub struct Dialer {
     tls: Arc<Files<Side>>,
@@ -60,27 +60,30 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// To servers whose certificate one of these CAs has signed, for the host that is called.
+    /// Creates a dialer that accepts a server if its certificate is valid for the host and signed by a CA in the file
+    /// `ca`.
     ///
     /// # Errors
-    /// The file cannot be used.
+    /// Fails if the file cannot be read or contains no usable CA.
     pub fn trusting(ca: &Path) -> Result<Self, TlsError> {
         let files = Files::open(vec![ca.to_path_buf()], |contents, _| Side::trusting(&contents[0]))?;
         Ok(Self { tls: files, or_plain: false })
     }
 
-    /// The same with CAs as PEM that were read elsewhere, and stay as they are. `name` is for errors.
+    /// Like [`trusting`](Self::trusting), but takes the CAs as PEM text, which is never reloaded. `name` identifies it
+    /// in errors.
     ///
     /// # Errors
-    /// The text cannot be used.
+    /// Fails if the text contains no usable CA.
     pub fn trusting_text(name: &Path, ca: &str) -> Result<Self, TlsError> {
         Ok(Self { tls: Files::fixed(Side::trusting(&Content::of(name, ca))?), or_plain: false })
     }
 
-    /// To other replicas. With `or_plain` also to those that do not speak TLS yet; one whose certificate is refused is not called.
+    /// Creates a dialer for mutual TLS with other replicas. If `or_plain` is `true`, it falls back to plaintext for a
+    /// replica that does not speak TLS yet, but never after a certificate was rejected.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn to_replicas(files: &ReplicaFiles, or_plain: bool) -> Result<Self, TlsError> {
         let name = files.server_name()?;
         let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
@@ -95,7 +98,8 @@ impl Dialer {
         Ok(Self { tls: files, or_plain })
     }
 
-    /// To the server that shows the certificate with this fingerprint, whoever signed it and whatever its names and dates are.
+    /// Creates a dialer that accepts only the certificate with this fingerprint, regardless of its issuer, names and
+    /// dates.
     pub fn to_certificate(fingerprint: Fingerprint) -> Self {
         let algorithms = provider().signature_verification_algorithms;
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
@@ -106,8 +110,8 @@ impl Dialer {
         Self { tls: Files::fixed(Side { config, shown: Vec::new(), name, trust: None }), or_plain: false }
     }
 
-    /// A connection to `endpoint`, made when it is first used. `limit` is for reaching the host; set none at the endpoint itself,
-    /// or an error would not say that nothing was sent.
+    /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set one
+    /// on the endpoint itself, because its error would not show that nothing was sent.
     pub fn connect(&self, endpoint: &Endpoint, limit: Duration) -> Channel {
         let dialer = self.clone();
         endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
@@ -116,20 +120,22 @@ impl Dialer {
         }))
     }
 
-    /// Why the files as they are cannot be used. What they had before is, until the next start.
+    /// Returns the error from reloading the certificate files, if their current content is unusable. The previous
+    /// content stays in use until the next restart.
     pub fn refused(&self) -> Option<TlsError> {
         self.tls.refused()
     }
 
-    /// Looks whether its files have changed, which ends the connections to whom a CA vouched for that is no longer trusted.
+    /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections opened under
+    /// the old trust are closed.
     pub async fn look(&self) {
         self.tls.current().await;
     }
 
-    /// Makes a connection to the host and port of `uri`.
+    /// Connects to the host and port of `uri`.
     ///
     /// # Errors
-    /// Why there is none, in words for people.
+    /// Returns a human-readable description of the failure.
     pub(crate) async fn dial(&self, uri: Uri, limit: Duration) -> Result<Connection, DialError> {
         let side = self.tls.current().await;
         let stream = reach(&uri, limit).await?;
@@ -143,8 +149,8 @@ impl Dialer {
     }
 }
 
-/// A client's connection to `endpoint`, as [`Dialer::connect`] makes them, or without TLS where there is no dialer. The head of a
-/// request leaves together with its message.
+/// Returns a client channel to `endpoint`, which uses TLS like [`Dialer::connect`] if `dialer` is given and plaintext
+/// otherwise. A request's headers and message are sent in one write.
 pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) -> Channel {
     connect_with_guard(endpoint, dialer, limit, || ())
 }
@@ -200,7 +206,7 @@ impl Side {
         Ok(Connection::secure(TlsStream::Client(stream), self.trust.as_ref()))
     }
 
-    /// To servers that one of these CAs vouches for.
+    /// Builds a configuration that trusts servers signed by one of the CAs in `ca`.
     fn trusting(ca: &Content) -> Result<Self, TlsError> {
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13, &TLS12]);
         let builder = builder.expect("the provider knows these versions");
@@ -209,7 +215,7 @@ impl Side {
     }
 }
 
-/// The host's name or address, as a certificate has it.
+/// Returns the host name or address of `uri`, in the form used to verify a certificate.
 fn host(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     ServerName::try_from(host.clone()).map_err(|error| DialError {
@@ -218,7 +224,7 @@ fn host(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     })
 }
 
-/// Connects without TLS, as tonic does.
+/// Opens a TCP connection in the same way as tonic.
 async fn reach(uri: &Uri, limit: Duration) -> Result<TcpStream, DialError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
@@ -240,7 +246,7 @@ fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Why a connection was not made. Nothing was sent on it.
+/// An error from opening a connection. No request was sent on it.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{words}")]
 pub struct DialError {
@@ -250,16 +256,16 @@ pub struct DialError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Nobody answered, or not in time.
+    /// The server could not be reached or did not respond in time.
     Silent,
-    /// The answer was no TLS.
+    /// The server does not speak TLS.
     NotTls,
     /// One side does not accept the other's certificate.
     Misfit,
 }
 
 impl DialError {
-    /// The same with why changed files are not in use, which may be its cause.
+    /// Appends the error from reloading the certificate files, if any, because it may be the cause of this one.
     fn with(mut self, refused: Option<TlsError>) -> Self {
         if let Some(why) = refused {
             self.words = format!("{}; changed files are not in use: {why}", self.words);
@@ -279,15 +285,15 @@ impl From<io::Error> for DialError {
     }
 }
 
-/// Why a call failed, where one side speaks no TLS or does not accept the other's certificate. The server has not begun the
-/// call, and another attempt would end in the same way.
+/// Returns a description of `error` if the call failed because one side does not speak TLS or rejects the other's
+/// certificate. The server has not started the call in that case, and a retry would fail in the same way.
 pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<DialError>() {
             return (error.kind != Kind::Silent).then(|| error.to_string());
         }
-        // So a port says in HTTP/2 that it takes TLS only.
+        // A TLS-only port rejects a plaintext HTTP/2 client with this GOAWAY code.
         if let Some(error) = error.downcast_ref::<h2::Error>()
             && error.is_go_away()
             && error.reason() == Some(h2::Reason::INADEQUATE_SECURITY)
@@ -299,7 +305,7 @@ pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     None
 }
 
-/// Accepts one certificate, and no other.
+/// A verifier that accepts only the certificate with one fingerprint.
 #[derive(Debug)]
 struct OneCertificate {
     fingerprint: Fingerprint,

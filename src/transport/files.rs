@@ -1,10 +1,8 @@
-//! Files with certificates and keys, and what is made of them. They are read again when they have changed.
+//! Loads certificate and key files, and reloads them when they change.
 //!
-//! There is no task for that: whoever is about to make or take a connection asks for what is valid, and at most once a second
-//! the files are read for it. A change that does not fit together is logged, and what was made before stays in use. So a
-//! certificate and its key may be copied one after the other.
-//!
-//! Never here: connections.
+//! There is no background task. Code that is about to open or accept a connection asks for the current value, and the
+//! files are reread at most once per second. A change that leaves the files inconsistent is logged, and the previous
+//! value stays in use, so a certificate and its key can be copied one after the other.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,36 +20,36 @@ use sha2::{Digest as _, Sha256};
 use crate::content::Content;
 use crate::{ReplicaFiles, TlsError, provider, words};
 
-/// Between two looks at the files.
+/// The minimum time between two checks of the files for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Makes something of the files' contents. It is given what was made before.
+/// A function that builds a value from the files' contents and the previous value, if any.
 type Make<T> = Box<dyn Fn(&[Content], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
 
-/// Files, and what was made of them.
+/// A value that is built from files and rebuilt when they change.
 pub(crate) struct Files<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
     made: ArcSwap<T>,
     seen: Mutex<Seen>,
-    /// Held during a look. Where the file system is slow the next one is due before it ends, and this one would replace what
-    /// that has made of newer files.
+    /// Held during a reload. On a slow file system the next reload may be due before this one ends, and the older one
+    /// must not overwrite the newer one's result.
     looking: Mutex<()>,
 }
 
 struct Seen {
     at: Instant,
-    /// Of the contents of which `made` was made.
+    /// The hash of the contents from which `value` was built.
     hash: [u8; 32],
-    /// What was wrong at the last look; it is logged once.
+    /// The error from the last reload, kept so that it is logged only once.
     problem: Option<TlsError>,
 }
 
 impl<T: Send + Sync + 'static> Files<T> {
-    /// Reads the files for the first time.
+    /// Reads the files and builds the initial value.
     ///
     /// # Errors
-    /// One cannot be read, or they do not fit together.
+    /// Fails if a file cannot be read or `make` rejects the contents.
     pub(crate) fn open(
         paths: Vec<PathBuf>,
         make: impl Fn(&[Content], Option<&T>) -> Result<T, TlsError> + Send + Sync + 'static,
@@ -62,7 +60,7 @@ impl<T: Send + Sync + 'static> Files<T> {
         Ok(Arc::new(Self { paths, make: Box::new(make), made, seen, looking: Mutex::default() }))
     }
 
-    /// What comes from no file, and never changes.
+    /// Wraps a constant value that is not backed by any file.
     pub(crate) fn fixed(made: T) -> Arc<Self> {
         let seen = Mutex::new(Seen { at: Instant::now(), hash: [0; 32], problem: None });
         let make: Make<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
@@ -70,27 +68,29 @@ impl<T: Send + Sync + 'static> Files<T> {
         Arc::new(Self { paths: Vec::new(), make, made, seen, looking })
     }
 
-    /// What is made of the files as they are.
+    /// Returns the current value, reloading the files first if a check is due.
     pub(crate) async fn current(self: &Arc<Self>) -> Arc<T> {
         if self.is_due() {
             let files = Arc::clone(self);
-            // The file system may be slow. Whatever becomes of it, there is what was made before.
+            // The file system may be slow, so use a blocking thread. If the task fails, the previous value is still
+            // available.
             let _ = tokio::task::spawn_blocking(move || files.look()).await;
         }
         self.made.load_full()
     }
 
-    /// What is in use, without a look at the files.
+    /// Returns the value in use, without checking the files.
     pub(crate) fn made(&self) -> Arc<T> {
         self.made.load_full()
     }
 
-    /// Why the files as they are cannot be used, while what was made before goes on.
+    /// Returns the error from the last reload, if it failed and the previous value is still in use.
     pub(crate) fn refused(&self) -> Option<TlsError> {
         self.seen.lock().problem.clone()
     }
 
-    /// Whether it is time for another look. Others that ask meanwhile do not wait for it.
+    /// Returns `true` if a reload is due, and restarts the interval so that concurrent callers do not wait for that
+    /// reload.
     fn is_due(&self) -> bool {
         let mut seen = self.seen.lock();
         let is_due = !self.paths.is_empty() && seen.at.elapsed() >= LOOK;
@@ -144,11 +144,14 @@ impl ReplicaFiles {
         name.map_err(|error| TlsError(format!("{:?} cannot be the name of replicas: {error}", self.name)))
     }
 
-    /// The replica's own certificate, and whom it trusts. `before` is what it shows until then. A certificate that the other
-    /// replicas would refuse is an error, but for its date: clocks may be wrong, and a replica that does not start would say less.
+    /// Parses and validates a replica's certificate, key and trusted CAs. `previous` is the certificate chain currently
+    /// in use.
+    ///
+    /// A certificate that the other replicas would reject is an error, unless the only problem is its dates. Clocks may
+    /// be wrong, and a running replica can report the problem better than one that does not start.
     ///
     /// # Errors
-    /// The files are damaged, or do not fit together.
+    /// Fails if the files are damaged or do not match each other.
     pub(crate) fn read(
         contents: &[Content],
         name: &ServerName<'static>,
@@ -179,7 +182,8 @@ impl ReplicaFiles {
     }
 }
 
-/// Whether one of the CAs vouches for a certificate at a moment. Its chain begins with the certificate itself.
+/// Verifies that one of `roots` signed `chain` and that it is valid at the time `at`. The chain begins with the
+/// end-entity certificate.
 pub(crate) fn vouched(chain: &[CertificateDer<'static>], roots: &RootCertStore, at: UnixTime) -> Result<(), Error> {
     let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let own = ParsedCertificate::try_from(own)?;
@@ -187,15 +191,16 @@ pub(crate) fn vouched(chain: &[CertificateDer<'static>], roots: &RootCertStore, 
     verify_server_cert_signed_by_trust_anchor(&own, roots, between, at, algorithms)
 }
 
-/// The CAs to trust in a file.
+/// Returns the trusted CAs in a file.
 ///
 /// # Errors
-/// One cannot be used, or none is a CA: many take the certificate that a server shows.
+/// Fails if one is unusable, or if the file contains no CA. A common mistake is to supply the server's certificate
+/// instead.
 pub(crate) fn cas(content: &Content) -> Result<RootCertStore, TlsError> {
     let may_vouch = |der: &CertificateDer<'static>| {
         let mut alone = RootCertStore::empty();
         alone.add_parsable_certificates([der.clone()]);
-        // For a CA this fails earlier, and what has signed itself vouches for itself.
+        // Verify the certificate against itself. A CA fails with another error, and a self-signed certificate passes.
         let judged = vouched(std::slice::from_ref(der), &alone, UnixTime::now());
         !matches!(judged, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
     };
@@ -205,16 +210,17 @@ pub(crate) fn cas(content: &Content) -> Result<RootCertStore, TlsError> {
     Err(content.bad("it has the certificate of a server, and none of a CA: take that of the CA which has signed it"))
 }
 
-/// Judges that the certificate in `cert` may take the place of the one in use. One that is not valid yet waits until it is.
+/// Checks that the certificate chain `new` may replace the one in use. A certificate that is not valid yet is held back
+/// until it is.
 ///
 /// # Errors
-/// Only the one in use is valid now.
+/// Fails if the chain in use is currently valid and the new one is not.
 pub(crate) fn may_follow(
     before: Option<&[CertificateDer<'static>]>,
     new: &[CertificateDer<'static>],
     cert: &Content,
 ) -> Result<(), TlsError> {
-    // Dates are judged before the CA.
+    // Dates are checked before the issuer, so an empty root store is enough.
     let late = |chain: &[_]| words::of_time(&vouched(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
     match late(new) {
         Some(why) if before.is_some_and(|before| late(before).is_none()) => Err(cert.bad(why)),

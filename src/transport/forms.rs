@@ -1,18 +1,17 @@
-//! What people have in the place of a certificate or key as PEM, and how to make PEM of it.
-//!
-//! Never here: reading it.
+//! Recognizes files that are not the expected PEM certificate or key, and explains how to convert them.
 
 use std::path::Path;
 
-/// `-----BEGIN`, as Kubernetes shows secrets.
+/// The base64 encoding of `-----BEGIN`, which is how Kubernetes displays PEM secrets.
 const BEGIN_IN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
 
-/// Whether this is PEM, as it is or in base64.
+/// Returns `true` if `bytes` contains PEM data, either plain or encoded in base64.
 pub(crate) fn is_pem(bytes: &[u8]) -> bool {
     [&b"-----BEGIN "[..], BEGIN_IN_BASE64].iter().any(|begin| bytes.windows(begin.len()).any(|part| part == *begin))
 }
 
-/// Why a file has none of what is `wanted`, a certificate or a private key. `labels` are those of its sections.
+/// Returns a message that explains why a file lacks the `wanted` certificate or private key. `labels` are the labels of
+/// its PEM sections.
 pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
     let (file, is_key) = (path.display(), wanted.ends_with("key"));
     let has = |end: &str| labels.iter().any(|label| label.ends_with(end));
@@ -30,7 +29,7 @@ pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) 
 fn no_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wanted: &str) -> String {
     match bytes {
         _ if bytes.trim_ascii().is_empty() => "it is empty".to_owned(),
-        // A sequence that begins with version 3.
+        // PKCS#12 is an ASN.1 sequence that begins with version 3.
         [0x30, 0x80, 2, 1, 3, ..] | [0x30, 0x82, _, _, 2, 1, 3, ..] => {
             format!("it is in the form of PKCS#12: `openssl pkcs12 -in {file} -nodes -out NEW` makes PEM of it")
         }

@@ -1,14 +1,14 @@
-//! The tasks of one connection as one task of the runtime.
+//! Runs all tasks of one connection as a single runtime task.
 //!
-//! An HTTP/2 library makes a task of every call, and one of the connection itself. For each message they wake each other, and tokio
-//! gives the next thread a task as soon as two are ready: a call of microseconds passes through several threads. Here one task
-//! runs all of them in turn. Long work would hold all others up, and begins with [`own_task`].
+//! An HTTP/2 library spawns a task for every call and one for the connection. They wake each other for each message,
+//! and tokio hands a task to another thread as soon as two are ready, so a call that takes microseconds passes through
+//! several threads. Here, one task polls all of them in turn. Long-running work would block the others, so it must
+//! begin with [`own_task`].
 //!
-//! Invariants
-//! * A future that panics ends no other, as among tokio's tasks.
-//! * None is polled in vain: all share what tokio lets a task do at once, and what is ready then waits for the next turn.
-//!
-//! Never here: what the futures do.
+//! # Invariants
+//! * A panic in one future does not affect the others, just as with tokio's tasks.
+//! * No future is polled needlessly. They share the task's cooperative budget, and once it is used up, ready futures
+//!   wait for the next turn.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -26,35 +26,36 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tokio::task::coop::has_budget_remaining;
 
-/// Runs futures as one task of the runtime in which the first of them comes. Clones belong to the same task.
+/// An executor that runs its futures in a single task, on the runtime where the first one is spawned. Clones share that
+/// task.
 #[derive(Clone, Default)]
 pub struct JointTasks(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     added: Mutex<Added>,
-    /// What has happened since the task was polled: one of the constants below.
+    /// The scheduling state of the task: `IDLE`, `RUNNING` or `WOKEN`.
     state: AtomicU8,
-    /// Wakes the task.
+    /// The waker of the runtime task.
     task: AtomicWaker,
 }
 
-/// Futures that the task is yet to take.
+/// Futures that have been spawned but not yet picked up by the task.
 #[derive(Default)]
 struct Added {
     futures: Vec<Member>,
-    /// There is a task.
+    /// Whether the runtime task currently exists.
     runs: bool,
 }
 
-/// So many times in a row the task looks for what it can run before others have their turn.
+/// The maximum number of consecutive polling rounds before the task yields to others.
 const AT_ONCE: usize = 32;
 
-/// The task waits, and must be woken.
+/// The task is idle and must be woken.
 const WAITS: u8 = 0;
-/// The task is being polled. It looks again before it waits.
+/// The task is being polled, and checks for wakeups before it becomes idle.
 const RUNS: u8 = 1;
-/// There is something for it to do.
+/// The task has been woken and has work to do.
 const WOKEN: u8 = 2;
 
 impl Wake for Shared {
@@ -85,15 +86,16 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for JointTasks {
     }
 }
 
-/// One of the futures, until it has a task of its own.
+/// One of the joint futures. It is `None` once the future has moved to its own task.
 struct Member(Option<BoxFuture<'static, ()>>);
 
 thread_local! {
-    /// The future that is polled on this thread wants a task of its own.
+    /// Whether the future being polled on this thread has asked for its own task.
     static LEAVES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From here on the future that awaits this runs as a task of its own, also if it was one of [`JointTasks`].
+/// Moves the calling future to its own runtime task if it is running within [`JointTasks`]. Elsewhere, it only yields
+/// once.
 pub async fn own_task() {
     let mut asked = false;
     poll_fn(|cx| {
@@ -117,7 +119,7 @@ impl Future for Member {
         }
         let Some(future) = &mut self.0 else { return Poll::Ready(()) };
         LEAVES.set(false);
-        // One that panicked is not polled again. The panic hook has said why.
+        // A future that panics counts as finished. The panic hook has already reported it.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(Poll::Ready(()));
         if polled.is_pending() && LEAVES.take() {
             self.0.take().map(tokio::spawn);
@@ -127,18 +129,18 @@ impl Future for Member {
     }
 }
 
-/// The task.
+/// The runtime task that polls the joint futures.
 struct Turns {
     shared: Arc<Shared>,
-    /// Wakes `shared`.
+    /// The waker that is passed to the futures. It wakes `shared`.
     waker: Waker,
     futures: FuturesUnordered<Member>,
-    /// Nothing was left, and there may be another task.
+    /// Whether this task has finished all its futures. A new task may have been spawned since.
     ended: bool,
 }
 
 impl Turns {
-    /// Runs what can run; ready once nothing is left.
+    /// Polls all runnable futures. Returns `Ready` once no futures are left.
     fn run(&mut self) -> Poll<()> {
         let mut cx = Context::from_waker(&self.waker);
         loop {
@@ -183,7 +185,7 @@ impl Drop for Turns {
         if self.ended {
             return;
         }
-        // The runtime ends. What is dropped may add others, and needs the lock for that.
+        // The runtime is shutting down. Drop the futures outside the lock, because dropping one may spawn another.
         let left = {
             let mut added = self.shared.added.lock();
             added.runs = false;
@@ -212,7 +214,7 @@ mod tests {
         Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap()
     }
 
-    /// Waits for a number of messages.
+    /// Receives `count` messages and returns them sorted.
     async fn hear(heard: &mut mpsc::UnboundedReceiver<usize>, count: usize) -> Vec<usize> {
         let mut all = Vec::new();
         for _ in 0..count {
@@ -227,7 +229,7 @@ mod tests {
         runtime(2).block_on(async {
             let (tell, mut heard) = mpsc::unbounded_channel();
             let tasks = JointTasks::default();
-            // Each round begins while the task of the round before may be ending.
+            // Each round may begin while the previous round's task is exiting.
             for round in 0..2_000 {
                 let (outer, inner, tell) = (tasks.clone(), tell.clone(), tell.clone());
                 let (wake, woken) = oneshot::channel();
@@ -286,7 +288,7 @@ mod tests {
                 tell.send(1).unwrap();
             });
             assert_eq!(hear(&mut heard, 2).await, [0, 1]);
-            // Elsewhere it changes nothing.
+            // Outside of `JointTasks`, this has no effect.
             own_task().await;
         });
     }
@@ -345,7 +347,7 @@ mod tests {
         });
         drop(first);
         assert!(dropped.try_recv() == Err(mpsc::error::TryRecvError::Disconnected));
-        // It runs in another one.
+        // The same executor still works on another runtime.
         let (tell, mut heard) = mpsc::unbounded_channel();
         runtime(1).block_on(async {
             tasks.execute(async move { tell.send(3).unwrap() });

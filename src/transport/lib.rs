@@ -1,26 +1,26 @@
-//! Remuda's connections: TLS, and how many small calls share a connection.
+//! Remuda's connection layer: TLS, and the multiplexing of many small calls over one connection.
 //!
 //! ```text
-//!   files.rs ─ read, and read again when they change ─┬─> listen.rs  a port: TLS, plain text, or both
-//!                                                     └─> dial.rs    a connection: to whom a CA vouches for, or to one certificate
-//!   content.rs       the certificates and the key in a file: pem.rs finds them, forms.rs says what it is otherwise
-//!   calls.rs         many calls over one stream: the caller's half, and in calls/server.rs the other
-//!   coalesced.rs     around a connection: fewer and larger writes
+//!   files.rs ─ loads and reloads certificates ─┬─> listen.rs  accepts connections: TLS, plaintext, or both
+//!                                              └─> dial.rs    opens connections: trusting a CA, or one pinned certificate
+//!   content.rs       parses certificates and keys: pem.rs splits the file, forms.rs diagnoses other formats
+//!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
+//!   coalesced.rs     wraps a connection to make fewer and larger writes
 //!   joint_tasks.rs   runs a connection and its calls as one task
-//!   make.rs          makes and describes certificates, with the feature `make`
+//!   make.rs          creates and describes certificates, with the feature `make`
 //! ```
 //!
-//! | connection | the server shows | the client shows |
+//! | connection | the server presents | the client presents |
 //! |---|---|---|
 //! | client or agent to a replica | a certificate for the replica's host | nothing |
-//! | replica to replica | a certificate with the name of all replicas | the same |
-//! | lease holder to an agent | a certificate of its own, whose fingerprint the lease names | nothing |
+//! | replica to replica | a certificate with the name that all replicas share | the same |
+//! | lease holder to an agent | a self-signed certificate whose fingerprint is in the lease | nothing |
 //!
-//! Invariants
-//! * No session is resumed: each connection is verified by what is trusted at its beginning.
-//! * Plain text takes the place of TLS only where it was allowed, and never after a certificate was refused.
+//! This crate does not handle authorization or read settings.
 //!
-//! Never here: who may do what; settings.
+//! # Invariants
+//! * TLS sessions are never resumed, so each connection is verified against the CAs trusted when it begins.
+//! * Plaintext is used instead of TLS only where that is allowed, and never after a certificate was rejected.
 
 pub mod calls;
 mod coalesced;
@@ -48,42 +48,44 @@ pub use dial::{DialError, Dialer, connect, connect_with_guard, misfit};
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{CANCELLED_CALLS, Connection, Door, Protocol, incoming};
 
-/// The name that the certificates of all replicas of a cluster have, unless its settings say another.
+/// The default DNS name that the certificates of all replicas in a cluster share.
 pub const REPLICA_NAME: &str = "replica.remuda.internal";
-/// The name in the certificates of agents. Nobody checks it; some libraries want one.
+/// The DNS name in the certificates of agents. It is never verified, but some libraries require a name.
 pub const AGENT_NAME: &str = "agent.remuda.internal";
 
-/// Certificates or keys that cannot be used, in words for people.
+/// A human-readable error about a certificate or key that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TlsError(pub(crate) String);
 
-/// Where the certificate of a replica is, and who is trusted to be another one.
+/// The files with a replica's certificate and key, and the criteria for trusting other replicas.
 #[derive(Debug, Clone)]
 pub struct ReplicaFiles {
-    /// Its certificate, and those between it and the CA.
+    /// The file with the replica's certificate and any intermediate certificates.
     pub cert: PathBuf,
-    /// Its key.
+    /// The file with the replica's private key.
     pub key: PathBuf,
-    /// The CAs that sign replicas.
+    /// The file with the CAs that sign the certificates of replicas.
     pub ca: PathBuf,
-    /// The name that every replica's certificate has.
+    /// The DNS name that every replica's certificate must have.
     pub name: String,
 }
 
-/// What clients are told who speak plain text to a port that takes TLS only.
+/// The message sent to a client that speaks plaintext to a TLS-only port.
 pub(crate) const TLS_ONLY: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, REMUDA_CACERT, the \
                                    setting `ca`), replicas the section `[tls]`";
 
-/// The SHA-256 of a certificate, by which it is trusted without a CA.
+/// The SHA-256 hash of a certificate, which is used to trust it without a CA.
 pub type Fingerprint = [u8; 32];
 
-/// Whether `name` can be the name of all replicas: a DNS name with a dot, so that it is no host's by accident.
+/// Returns `true` if `name` is valid as the name shared by all replicas. It must be a DNS name with a dot, so that it
+/// does not match a host by accident.
 pub fn is_replica_name(name: &str) -> bool {
     name.contains('.') && matches!(ServerName::try_from(name), Ok(ServerName::DnsName(_)))
 }
 
-/// The cryptography of all connections. It is named each time, since rustls has no default where a program links two.
+/// Returns the cryptography provider for all connections. It is always passed explicitly, because rustls has no default
+/// when a program links two providers.
 #[expect(deprecated, reason = "the other provider has post-quantum key exchange, and minutes of C to compile")]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =

@@ -1,12 +1,11 @@
-//! Ports: each takes TLS, plain text, or both. The first byte of a connection tells which it is.
+//! Accepts connections on a port that allows TLS, plaintext, or both. The first byte of a connection shows which it
+//! uses.
 //!
 //! ```text
-//!   accept ──> first byte ─┬─ 0x16: handshake ──> certificate of the other side, where one is asked for ──> connection
-//!                          ├─ other, and plain text is allowed ───────────────────────────────────────────> connection
-//!                          └─ other: told in its own protocol that the port takes TLS only
+//!   accept ──> first byte ─┬─ 0x16: handshake ──> check the client's certificate, if one is required ──> connection
+//!                          ├─ other, and plaintext is allowed ─────────────────────────────────────────> connection
+//!                          └─ other: the client is told, in its own protocol, that the port requires TLS
 //! ```
-//!
-//! Never here: what a connection is used for; how many there may be.
 
 use std::io;
 use std::path::Path;
@@ -34,30 +33,34 @@ use crate::content::Content;
 use crate::files::{Files, may_follow};
 use crate::{ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
-/// Bounds of taking connections.
+/// Limits for accepting connections.
 mod limits {
     use std::time::Duration;
 
-    /// From the first byte to the end of the handshake. Many clients come at once after a failover.
+    /// The time allowed for a new connection to complete its TLS handshake. It is generous because many clients connect
+    /// at once after a failover.
     pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
-    /// Handshakes at the same time on a port whose server takes its connections one by one.
+    /// The maximum number of concurrent handshakes on a port that is served through `incoming`.
     pub(super) const HANDSHAKES: usize = 1_024;
-    /// Pause after a failed accept, such as too many open files.
+    /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-    /// For a client to read why it was refused.
+    /// How long a plaintext client is given to read why it was rejected.
     pub(super) const GOODBYE: Duration = Duration::from_secs(1);
-    /// How often the log says of a port that connections fail: a client tries again and again.
+    /// The minimum interval between log messages about rejected connections on one port, since clients retry
+    /// repeatedly.
     pub(super) const TELL_EVERY: Duration = Duration::from_secs(60);
 }
 
-/// Calls on one connection that may be cancelled before the server has looked at them. HTTP/2 libraries take twenty-one for an
-/// attack, and end the connection with all its other calls. But a server that was busy finds those of all who gave up meanwhile.
+/// The number of calls on one connection that may be cancelled before the server has accepted them.
+///
+/// By default, the HTTP/2 library treats more than twenty as an attack and closes the connection with all its other
+/// calls. A server that was briefly busy can legitimately find many more, from callers that gave up meanwhile.
 pub const CANCELLED_CALLS: usize = 1_024;
 
-/// The first byte of every TLS connection: a record of the handshake.
+/// The first byte of every TLS connection, which is the content type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// What is spoken on a port.
+/// The application protocol that a port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// gRPC, over HTTP/2.
@@ -66,27 +69,28 @@ pub enum Protocol {
     Http,
 }
 
-/// What a port shows, and whom it takes.
+/// The TLS configuration of a port: the certificate that it presents and the clients that it accepts.
 #[derive(Debug)]
 struct Side {
     config: Arc<ServerConfig>,
-    /// Its certificate, then those between it and the CA.
+    /// The port's certificate followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
-    /// The name that the other side's certificate must have.
+    /// The name that a client's certificate must have, if one is required.
     name: Option<ServerName<'static>>,
     trust: Option<Trust>,
 }
 
-/// The CAs that vouch for the other sides of connections.
+/// The CAs that are trusted to sign the certificates of peers.
 #[derive(Debug, Clone)]
 pub(crate) struct Trust {
     roots: Vec<CertificateDer<'static>>,
-    /// Cancelled once one of them is no longer trusted.
+    /// Cancelled once any of these CAs is no longer trusted.
     withdrawn: CancellationToken,
 }
 
 impl Trust {
-    /// Trust in these CAs. Where one of those before is not among them, the connections of that time end.
+    /// Creates the trust for `roots`, replacing `previous`. If a previously trusted CA has been removed, the
+    /// connections opened under the old trust are closed.
     pub(crate) fn after(before: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
         let withdrawn = match before {
             Some(before) if before.roots.iter().all(|root| roots.contains(root)) => before.withdrawn.clone(),
@@ -100,37 +104,38 @@ impl Trust {
     }
 }
 
-/// How a port takes connections. By default it takes plain text; clones are the same port.
+/// Accepts the connections of one port, with or without TLS. The default value accepts only plaintext, and clones share
+/// their state.
 #[derive(Debug, Clone, Default)]
 pub struct Door {
     tls: Option<Arc<Files<Side>>>,
     also_plain: bool,
-    /// Connections in plain text that are open.
+    /// The number of open plaintext connections.
     plain: Arc<AtomicUsize>,
     told_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Door {
-    /// For everybody who trusts the CA of this certificate.
+    /// Creates a TLS acceptor that presents the certificate in the given files and requires none from clients.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn with_files(cert: &Path, key: &Path, protocol: Protocol) -> Result<Self, TlsError> {
         let files =
             Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, before: Option<&Side>| {
                 let identity = contents[0].with_key(&contents[1])?;
                 may_follow(before.map(|before| &before.chain[..]), &identity.cert, &contents[0])?;
-                // Proxies and monitoring may know no later version than 1.2.
+                // Allow TLS 1.2, because proxies and monitoring tools may not support 1.3.
                 Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
             })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// Serves a replica's own certificate to everybody. Changed files are used only if the peer port would use them too, so a
-    /// certificate that the replica's CA has not signed never reaches clients.
+    /// Creates a TLS acceptor that presents a replica's own certificate to all clients. Changed files are used only if
+    /// the peer port would use them too, so clients never see a certificate that the replica's CA has not signed.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn with_replica_files(files: &ReplicaFiles, protocol: Protocol) -> Result<Self, TlsError> {
         let name = files.server_name()?;
         let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
@@ -140,20 +145,21 @@ impl Door {
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// For those who know the fingerprint of this certificate. `text` has it and its key as PEM, and `name` is for errors.
+    /// Creates a TLS acceptor for clients that pin this certificate's fingerprint. `text` holds the certificate and its
+    /// key as PEM, and `name` identifies it in errors.
     ///
     /// # Errors
-    /// The text cannot be used.
+    /// Fails if the text does not contain a certificate with a matching key.
     pub fn with_certificate(name: &Path, text: &str, protocol: Protocol) -> Result<Self, TlsError> {
         let content = Content::of(name, text);
         let side = Side::for_everybody(content.with_key(&content)?, &[&TLS13], protocol);
         Ok(Self { tls: Some(Files::fixed(side)), ..Self::default() })
     }
 
-    /// For the other replicas, and nobody else.
+    /// Creates a mutual TLS acceptor that accepts only other replicas.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn for_replicas(files: &ReplicaFiles) -> Result<Self, TlsError> {
         let name = files.server_name()?;
         let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
@@ -170,44 +176,48 @@ impl Door {
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// From now on the port takes plain text as well.
+    /// Sets whether the port accepts plaintext connections in addition to TLS.
     #[must_use]
     pub fn or_plain(self, allowed: bool) -> Self {
         Self { also_plain: allowed, ..self }
     }
 
-    /// How many connections in plain text are open.
+    /// Returns the number of open plaintext connections.
     pub fn plain_connections(&self) -> usize {
         self.plain.load(Ordering::Relaxed)
     }
 
-    /// The certificate that the port shows at present, then those between it and the CA; none without TLS.
+    /// Returns the certificate that the port currently presents, followed by its intermediates. The list is empty
+    /// without TLS.
     pub fn shown(&self) -> Vec<CertificateDer<'static>> {
         self.tls.as_ref().map(|tls| tls.made().chain.clone()).unwrap_or_default()
     }
 
-    /// The CAs that vouch for the other sides at present; none where others show no certificate.
+    /// Returns the CAs currently trusted for client certificates. The list is empty if the port requires none.
     pub fn trusted(&self) -> Vec<CertificateDer<'static>> {
         let trust = self.tls.as_ref().and_then(|tls| tls.made().trust.clone());
         trust.map(|trust| trust.roots).unwrap_or_default()
     }
 
-    /// Why the files as they are cannot be used. What they had before is, until the next start.
+    /// Returns the error from reloading the certificate files, if their current content is unusable. The previous
+    /// content stays in use until the next restart.
     pub fn refused(&self) -> Option<TlsError> {
         self.tls.as_ref().and_then(|tls| tls.refused())
     }
 
-    /// Looks whether its files have changed, which ends the connections that a CA vouched for which is no longer trusted.
+    /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections accepted under
+    /// the old trust are closed.
     pub async fn look(&self) {
         if let Some(tls) = &self.tls {
             tls.current().await;
         }
     }
 
-    /// Takes a connection that was accepted.
+    /// Sets up an accepted TCP connection, performing the TLS handshake if there is one.
     ///
     /// # Errors
-    /// It does not speak as the port demands, or its certificate is not accepted. The log has said so.
+    /// Fails if the client does not use the required protocol or its certificate is rejected. The failure has already
+    /// been logged.
     pub async fn take(&self, stream: TcpStream) -> io::Result<Connection> {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "a connection delays small writes");
@@ -225,14 +235,14 @@ impl Door {
     async fn greet(&self, tls: &Arc<Files<Side>>, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
-            // A port check.
+            // A connection that closes without sending anything is a port check.
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first[0] != HANDSHAKE_RECORD {
             if self.also_plain {
                 return Ok(self.plain(stream));
             }
-            // It counts among the connections that are taken until it has gone.
+            // Wait for the rejection here, so that the client counts toward the connection limit until it is gone.
             refuse_plain(stream).await;
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
@@ -252,9 +262,9 @@ impl Door {
         Connection { io: Either::Left(stream), distrusted: None, _counted: Some(Counted(Arc::clone(&self.plain))) }
     }
 
-    /// Logs why a connection was not taken, unless that was said of another a moment ago.
+    /// Logs why a connection was rejected, unless another rejection was logged recently.
     fn tell(&self, from: std::net::SocketAddr, why: &io::Error) {
-        // So port checks end.
+        // Port checks end with these errors and are not worth logging.
         if matches!(why.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
             return;
         }
@@ -267,7 +277,7 @@ impl Door {
 }
 
 impl Side {
-    /// What a port shows to everybody.
+    /// Builds a configuration that presents `identity` and requires no client certificate.
     fn for_everybody(
         identity: CertifiedKey,
         versions: &[&'static SupportedProtocolVersion],
@@ -292,23 +302,24 @@ fn finish(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Tells a client in its own protocol that it has to speak TLS.
+/// Tells a plaintext client, in its own protocol, that it must use TLS.
 async fn refuse_plain(mut stream: TcpStream) {
     let said = async {
         let mut first = [0; 3];
         stream.read_exact(&mut first).await?;
-        // So HTTP/2 begins, and no method of HTTP/1.
+        // The HTTP/2 preface begins with `PRI`, and no HTTP/1 method does.
         let answer = if first == *b"PRI" { go_away(TLS_ONLY) } else { bad_request(TLS_ONLY) };
         stream.write_all(&answer).await?;
         stream.shutdown().await?;
-        // What is closed with unread input may lose its last words.
+        // Drain the input, because closing a socket with unread data resets it and may discard the response.
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
-    // It need not listen.
+    // Ignore errors, because the client may not read the response.
     let _ = tokio::time::timeout(limits::GOODBYE, said).await;
 }
 
-/// HTTP/2's first frame of a server, SETTINGS, and GOAWAY with INADEQUATE_SECURITY: no call on the connection was begun.
+/// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
+/// its calls were started.
 fn go_away(why: &str) -> Vec<u8> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const KIND_FLAGS_STREAM: [u8; 6] = [7, 0, 0, 0, 0, 0];
@@ -323,7 +334,7 @@ fn bad_request(why: &str) -> Vec<u8> {
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 
-/// The connections of a port, for servers that take them from a stream.
+/// Returns the connections of `listener` as a stream, after `door` has performed their handshakes.
 pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accepted = stream::unfold(listener, |listener| async move {
         loop {
@@ -343,11 +354,11 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
     taken.buffer_unordered(limits::HANDSHAKES)
 }
 
-/// A connection, in TLS or in plain text.
+/// A TLS or plaintext connection.
 #[derive(Debug)]
 pub struct Connection {
     io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    /// Done once the CA that vouched for the other side is no longer trusted.
+    /// Completes once the trust under which the peer was verified has been withdrawn.
     distrusted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     _counted: Option<Counted>,
 }
@@ -368,19 +379,19 @@ impl Connection {
         Self { io: Either::Right(Box::new(stream)), distrusted, _counted: None }
     }
 
-    /// One that was made from here.
+    /// Wraps an outgoing plaintext connection.
     pub(crate) fn plain(stream: TcpStream) -> Self {
         Self { io: Either::Left(stream), distrusted: None, _counted: None }
     }
 
-    /// Whether it is encrypted.
+    /// Returns `true` if the connection uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self.io, Either::Right(_))
     }
 }
 
 impl tonic::transport::server::Connected for Connection {
-    // No service asks for more.
+    // No service needs information about the connection.
     type ConnectInfo = ();
 
     fn connect_info(&self) -> Self::ConnectInfo {}
@@ -388,7 +399,7 @@ impl tonic::transport::server::Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // HTTP/2 always reads, so the connection ends at once.
+        // HTTP/2 always has a read pending, so this closes the connection immediately.
         if self.distrusted.as_mut().is_some_and(|distrusted| distrusted.as_mut().poll(cx).is_ready()) {
             let why = "the CA that vouched for the other side is no longer trusted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));

@@ -1,12 +1,10 @@
-//! Makes certificates, and describes any.
+//! Creates certificates for Remuda, and describes and checks existing ones.
 //!
-//! | certificate | signed by | names | valid |
+//! | certificate | signed by | names | validity |
 //! |---|---|---|---|
-//! | of a CA | itself | none | as asked |
-//! | of a replica | the CA | its hosts, loopback, and the name of all replicas | as asked, within the CA's time |
-//! | of an agent | itself | one that nobody checks | for ever: it is known by its fingerprint |
-//!
-//! Never here: where they are kept.
+//! | CA | itself | none | as requested |
+//! | replica | the CA | its hosts, loopback, and the name that all replicas share | as requested, but not beyond the CA's |
+//! | agent | itself | one that is never verified | unlimited, because it is pinned by its fingerprint |
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -26,36 +24,37 @@ use crate::content::Content;
 use crate::files::vouched;
 use crate::{AGENT_NAME, Fingerprint, TlsError, words};
 
-/// What clients on a replica's own host call it.
+/// The names by which clients on the same host reach a replica.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone)]
 pub struct Pair {
-    /// The certificate.
+    /// The certificate, as PEM.
     pub cert: String,
-    /// The key.
+    /// The private key, as PEM.
     pub key: String,
 }
 
-/// From when until when a certificate is valid.
+/// The period during which a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// The first moment.
+    /// The start of the validity period.
     pub from: SystemTime,
-    /// The last.
+    /// The end of the validity period.
     pub until: SystemTime,
 }
 
 impl Validity {
-    /// From a day ago, for hosts whose clocks are behind, and for so many days from now on.
+    /// Returns a period that ends `days` days from now. It starts one day ago, to allow for hosts whose clocks are
+    /// behind.
     pub fn days(days: u32) -> Self {
         const DAY: Duration = Duration::from_secs(86_400);
         let now = SystemTime::now();
         Self { from: now - DAY, until: now + DAY * days }
     }
 
-    /// That a certificate is not valid yet, if so, in words for people.
+    /// Returns a human-readable message if the period has not started yet.
     pub fn begins_later(self) -> Option<String> {
         let (from, now) = (humantime::format_rfc3339_seconds(self.from), SystemTime::now());
         let clock = humantime::format_rfc3339_seconds(now);
@@ -69,10 +68,10 @@ impl Validity {
     }
 }
 
-/// A CA.
+/// Creates a self-signed CA.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if no randomness is available for the key.
 pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     let key = new_key()?;
     let mut params = params(&[], "Remuda CA", &key)?;
@@ -83,10 +82,11 @@ pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
-/// The certificate of a replica, which clients reach at these hosts. `name` is that of all replicas.
+/// Creates a certificate, signed by `ca`, for a replica that clients reach at `hosts`. `name` is the name that all
+/// replicas share.
 ///
 /// # Errors
-/// A host is none, or the CA's key is not that of its certificate.
+/// Fails if a host is invalid, the CA has expired, or the CA's key does not match its certificate.
 pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> Result<Pair, TlsError> {
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
         return Err(TlsError(format!("{wrong:?} is neither the name nor the address of a host")));
@@ -123,22 +123,23 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     }
 }
 
-/// The certificate of an agent.
+/// Creates a self-signed certificate for an agent.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if no randomness is available for the key.
 pub fn agent() -> Result<Pair, TlsError> {
     let key = new_key()?;
     let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(failed)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
-/// Fast on both sides, and known to every library.
+/// Generates an ECDSA P-256 key, which is fast for both sides and supported by every library.
 fn new_key() -> Result<KeyPair, TlsError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
-/// A subject of its own for each key: two CAs of one name would be taken for each other.
+/// Returns certificate parameters whose subject is unique to `key`, because two CAs with the same name would be
+/// confused.
 fn params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names).map_err(failed)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
@@ -158,41 +159,43 @@ fn unix(time: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
-/// What a certificate says.
+/// The main fields of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// Whose it is.
+    /// The distinguished name of the certificate's subject.
     pub subject: String,
-    /// Who signed it.
+    /// The distinguished name of the certificate's issuer.
     pub issuer: String,
-    /// The hosts that it is for.
+    /// The host names and addresses for which the certificate is valid.
     pub names: Vec<String>,
-    /// When it is valid.
+    /// The period during which the certificate is valid.
     pub validity: Validity,
-    /// Whether it may sign others.
+    /// Whether the certificate may sign other certificates.
     pub is_ca: bool,
-    /// Its SHA-256.
+    /// The SHA-256 hash of the certificate.
     pub fingerprint: Fingerprint,
 }
 
 impl Description {
-    /// Whether it is one that others trust by itself.
+    /// Returns `true` if the certificate is a CA or self-signed, so that it can be trusted directly.
     fn is_root(&self) -> bool {
         self.is_ca || self.subject == self.issuer
     }
 }
 
-/// The certificates in a file, the first of which is its own.
+/// Describes the certificates in a file, in order. The first is normally the end-entity certificate.
 ///
 /// # Errors
-/// It cannot be read, or has none.
+/// Fails if the file cannot be read or contains no certificate.
 pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
     describe_all(&Content::read(path)?)
 }
 
-/// The time of the certificate that is the first to end of those by which others accept a chain. They look for a way from its
-/// first certificate to a CA that they trust: one of these, or another that is not known here. What is not on the way does not
-/// matter, such as an older signature for a CA that they know by now.
+/// Returns the validity of the certificate whose expiry will make peers stop accepting `chain`.
+///
+/// Peers look for a path from the chain's first certificate to a CA that they trust, which may be one of `cas` or one
+/// that is unknown here. Certificates off that path are ignored, such as an old cross-signature for a CA that peers now
+/// trust directly.
 pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Option<Validity> {
     let describe = |all: &[CertificateDer<'static>]| all.iter().map(|der| describe_one(der).ok()).collect::<Vec<_>>();
     let (shown, trusted) = (describe(chain), describe(cas));
@@ -214,29 +217,30 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
     signers.max_by_key(|signer| signer.until).into_iter().chain([own.validity]).min_by_key(|end| end.until)
 }
 
-/// The certificates in a PEM text that was read elsewhere, and why they cannot be used now, if so. `name` is for errors.
+/// Describes the certificates in the PEM `text`. Also returns an error if they are expired or not valid yet. `name`
+/// identifies the text in errors.
 ///
 /// # Errors
-/// It has none, or one is damaged.
+/// Fails if the text contains no certificate or one is damaged.
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
     let content = Content::of(name, text);
     let late = in_time(&content.certificates()?, &[]).err();
     Ok((describe_all(&content)?, late.map(|error| content.bad(words::of_handshake(&error)))))
 }
 
-/// The fingerprint of the first certificate in a PEM text.
+/// Returns the fingerprint of the first certificate in the PEM `text`.
 ///
 /// # Errors
-/// It has none.
+/// Fails if the text contains no certificate.
 pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
     let certificates = Content::of(name, text).certificates()?;
     Ok(Sha256::digest(&certificates[0]).into())
 }
 
-/// Why a certificate cannot be used: its date, its key if there is one, or the CA where it should have signed it.
+/// Checks that a certificate is currently valid, matches `key` if one is given, and is signed by `ca` if one is given.
 ///
 /// # Errors
-/// The first reason.
+/// Returns the first problem found.
 pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), TlsError> {
     let content = Content::read(cert)?;
     let chain = match key {
@@ -254,7 +258,8 @@ pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), T
     checked.map_err(|error| content.bad(words::of_handshake(&error)))
 }
 
-/// Whether a chain is accepted now, by its dates. Of CAs the last counts: an old one may stay in the file.
+/// Checks that `chain` is currently within its validity period. For a file of CAs, the one that expires last counts,
+/// because an old CA may remain in the file.
 fn in_time(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
     let all: Vec<Description> = chain.iter().filter_map(|der| describe_one(der).ok()).collect();
     let found = if all.first().is_some_and(Description::is_root) {
@@ -307,7 +312,7 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Bytes as hexadecimal digits.
+/// Formats `bytes` as lowercase hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
@@ -321,7 +326,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// A certificate, of a CA unless it is called `own`. Without a signer it signs itself.
+    /// Creates a test certificate, which is a CA unless its name is `own`. Without a signer, it is self-signed.
     fn made(name: &str, key: &KeyPair, until: SystemTime, signer: Option<(&str, &KeyPair)>) -> CertificateDer<'static> {
         let ca = |name: &str, key: &KeyPair| {
             let mut params = params(&[], name, key).unwrap();
@@ -346,7 +351,7 @@ mod tests {
         let expired = now - DAY * 10;
         let old_ca = made("old", old, expired, None);
         let new_ca = made("root", root, now + DAY * 900, None);
-        // The same CA, as the old one has vouched for it.
+        // The new root, cross-signed by the old one.
         let crossed = made("root", root, expired, Some(("old", old)));
         let chain = |between_until| {
             let signed = made("between", between, between_until, Some(("root", root)));

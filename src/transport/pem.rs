@@ -1,12 +1,10 @@
-//! The sections of a PEM file: all that it has, or the line in which something is wrong.
+//! A strict PEM parser that returns either all sections of a file or the line number of an error.
 //!
-//! Libraries pass over what they do not understand, such as a section that begins in the line where another ends, because one of
-//! two files that were put together had no last line end. Whoever reads CAs so trusts the others, and nobody learns of the one that
-//! is missing.
+//! Other libraries skip what they do not understand, such as a section that begins on the line where another ends
+//! because two files were concatenated without a final newline. A CA would then be silently missing from the trusted
+//! set.
 //!
-//! Around sections any text may stand, as `openssl` writes it there. Where their lines end does not matter.
-//!
-//! Never here: what a section is good for.
+//! Any text may surround the sections, as `openssl` writes it there. Line breaks within a section do not matter.
 
 use rustls::pki_types::pem::PemObject;
 
@@ -14,20 +12,20 @@ const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// A section.
+/// One `BEGIN`/`END` section of a PEM file.
 #[derive(Debug)]
 pub(crate) struct Section<'a> {
-    /// The line in which it begins, counted from 1.
+    /// The line on which the section begins, counted from 1.
     pub(crate) line: usize,
-    /// What it is, such as `CERTIFICATE`.
+    /// The section's label, such as `CERTIFICATE`.
     pub(crate) label: &'a str,
     body: &'a str,
 }
 
-/// All sections of a text.
+/// Splits `text` into its PEM sections.
 ///
 /// # Errors
-/// One has no beginning or no end.
+/// Fails if a section lacks its `BEGIN` or `END` line.
 pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
     let (mut found, mut rest, mut line) = (Vec::new(), text, 1);
     loop {
@@ -49,21 +47,21 @@ pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
     }
 }
 
-/// How many lines end in a text.
+/// Returns the number of newlines in `text`.
 fn lines(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == b'\n').count()
 }
 
 impl Section<'_> {
-    /// Whether only a passphrase opens it.
+    /// Returns `true` if the section is encrypted with a passphrase.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.label.starts_with("ENCRYPTED") || self.body.trim_start().starts_with("Proc-Type:")
     }
 
-    /// What it has. `label` says what that is where a section may be called otherwise.
+    /// Decodes the section as if it had the given `label`, which lets callers accept alternative labels.
     ///
     /// # Errors
-    /// It is damaged.
+    /// Fails if the section is damaged.
     pub(crate) fn decode<T: PemObject>(&self, label: &str) -> Result<T, String> {
         let is_strange = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
         if let Some(at) = self.body.find(is_strange) {
@@ -75,7 +73,7 @@ impl Section<'_> {
         T::from_pem_slice(text.as_bytes()).map_err(|_| self.damaged())
     }
 
-    /// That its content is damaged.
+    /// Returns the error message for a damaged section.
     pub(crate) fn damaged(&self) -> String {
         format!("line {}: what begins here is damaged", self.line)
     }
@@ -85,7 +83,7 @@ impl Section<'_> {
 mod tests {
     use super::*;
 
-    /// The sections as `LINE LABEL`, or what is wrong.
+    /// Returns the sections of `text` formatted as `LINE LABEL`, or the parse error.
     fn found(text: &str) -> Vec<String> {
         let found = sections(text).map(|all| all.iter().map(|one| format!("{} {}", one.line, one.label)).collect());
         found.unwrap_or_else(|why| vec![why])

@@ -1,6 +1,4 @@
-//! Failed handshakes in words for people: what is wrong with the other side, and by which clock.
-//!
-//! Never here: deciding what follows.
+//! Human-readable descriptions of TLS handshake failures, including the local time for date errors.
 
 use std::io;
 use std::net::IpAddr;
@@ -9,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, InvalidMessage};
 
-/// What a failed handshake says of the other side.
+/// Describes a failed handshake as a statement about the peer.
 pub(crate) fn of_handshake(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(wrong) => of_certificate(wrong),
@@ -22,7 +20,8 @@ pub(crate) fn of_handshake(error: &Error) -> String {
     }
 }
 
-/// The same where it broke a connection; any other error stays as it is.
+/// Replaces the message of an I/O error that was caused by a TLS failure with a readable one. Other errors are returned
+/// unchanged.
 pub(crate) fn of_io(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(inner) => io::Error::new(error.kind(), of_handshake(inner)),
@@ -30,7 +29,8 @@ pub(crate) fn of_io(error: io::Error) -> io::Error {
     }
 }
 
-/// That a certificate is out of its time, if that is so: the same words at any moment.
+/// Describes `error` if it means that a certificate is expired or not valid yet. The message omits the current time, so
+/// it is always the same.
 pub(crate) fn of_time(error: &Error) -> Option<String> {
     match error {
         Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => {
@@ -43,7 +43,7 @@ pub(crate) fn of_time(error: &Error) -> Option<String> {
     }
 }
 
-/// What is wrong with a certificate.
+/// Describes why a certificate was rejected.
 fn of_certificate(wrong: &CertificateError) -> String {
     match wrong {
         CertificateError::ExpiredContext { time, not_after } => {
@@ -52,7 +52,7 @@ fn of_certificate(wrong: &CertificateError) -> String {
         CertificateError::NotValidYetContext { time, not_before } => {
             format!("its certificate begins at {}, and this host's clock says {}", date(*not_before), date(*time))
         }
-        // The second is that of a CA with the name of one that is trusted, and another key.
+        // A bad signature comes from a CA that has the name of a trusted one but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "its certificate is not signed by a CA that is trusted here".to_owned()
         }
@@ -77,14 +77,15 @@ fn of_certificate(wrong: &CertificateError) -> String {
     }
 }
 
-/// `r1.example` of `DnsName("r1.example")`, and `::1` of `IpAddress(0::1)`.
+/// Extracts the name from its debug form, such as `r1.example` from `DnsName("r1.example")` or `::1` from
+/// `IpAddress(0::1)`.
 fn bare(name: &str) -> String {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     let name = inner.unwrap_or(name).trim_matches('"');
     name.parse().map_or_else(|_| name.to_owned(), |address: IpAddr| address.to_string())
 }
 
-/// A date in UTC. Certificates have none after the year 9999, which is the last that can be written.
+/// Formats `time` in UTC. The formatter stops at the year 9999, which no certificate exceeds.
 fn date(time: UnixTime) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())).to_string()
 }

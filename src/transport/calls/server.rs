@@ -1,18 +1,19 @@
-//! Many calls over one gRPC stream: the serving half. Replicas use it for clients, for agents and for followers.
+//! The server side of multiplexing many calls over one gRPC stream. Replicas use it to serve clients, agents and
+//! followers.
 //!
-//! Calls run as futures of the stream, without tasks or timers of their own, and only while the transport asks for the next
-//! answers. So a caller that does not read answers is not read either, and a dropped stream drops the calls that wait.
+//! Calls run as futures within the stream, without their own tasks or timers, and make progress only while the
+//! transport polls for responses. A caller that does not read its responses therefore stops being read, and dropping
+//! the stream drops its waiting calls.
 //!
 //! ```text
-//!   messages ──start──> calls under way ──> answers ─┐
-//!       ^                     └─> calls that wait ───┴─> all that are ready, in one message
-//!       └─ read while fewer calls than the bound are under way
+//!   messages ──start──> calls in flight ──> responses ─┐
+//!       ^                     └─> waiting calls ───────┴─> all that are ready, in one message
+//!       └─ read while the number of calls in flight is below the limit
 //! ```
 //!
-//! Invariants
-//! * A stream ends by itself only after all calls that it read were answered. So its status concerns only later ones.
-//!
-//! Never here: what a call means.
+//! # Invariants
+//! * A stream ends on its own only after responding to every call that it has read. Its final status therefore applies
+//!   only to later calls.
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered};
@@ -21,54 +22,55 @@ use tonic::Status;
 
 use super::MESSAGE_BYTES;
 
-/// Bytes of an answer's tag and length within its message.
+/// The overhead in bytes of one response within a message, for its field tag and length.
 const ANSWER_HEADER: usize = 6;
 
 /// Handles the calls of one stream.
 pub trait Handler: Send + 'static {
-    /// No further message is read while so many calls are under way.
+    /// The number of calls in flight at which the stream stops reading messages.
     const UNDER_WAY_MAX: usize;
-    /// A message of calls, or the error of reading one.
+    /// An incoming message with a batch of calls, or the error from reading one.
     type Request: Send + 'static;
-    /// The answer to one call.
+    /// The response to a single call.
     type Answer: Send + 'static;
-    /// A message of answers.
+    /// An outgoing message with a batch of responses.
     type Response: Send + 'static;
-    /// Why a stream ends early.
+    /// The error that ends a stream early.
     type Failure: Send + 'static;
 
-    /// Starts the calls of a message. Their futures together answer each of them once.
+    /// Starts the calls in `request`. Together, the returned futures must respond to each call exactly once.
     ///
     /// # Errors
-    /// Nothing more is to be read. `None` where the caller is gone.
+    /// An error stops the stream from reading further messages. It is `None` if the caller has disconnected.
     fn start(&mut self, request: Self::Request) -> Result<Counted<Self::Answer>, Option<Self::Failure>>;
 
-    /// The encoded size of an answer.
+    /// Returns the encoded size of `answer` in bytes.
     fn size(answer: &Self::Answer) -> usize;
 
-    /// A message of these answers.
+    /// Builds an outgoing message from `answers`.
     fn response(&self, answers: Vec<Self::Answer>) -> Self::Response;
 
-    /// The status with which the stream ends.
+    /// Converts `failure` to the status with which the stream ends.
     fn status(&self, failure: Self::Failure) -> Status;
 }
 
-/// Calls under way.
+/// The futures of calls that have been started.
 pub type Started<A> = Vec<BoxFuture<'static, CallAnswers<A>>>;
 
-/// How many calls a message has, and their futures.
+/// The number of calls in a message, and their futures.
 pub type Counted<A> = (usize, Started<A>);
 
-/// The answers to calls that were under way together.
+/// The outcome of a group of calls that were started together.
 pub struct CallAnswers<A> {
-    /// One for each call that has ended.
+    /// The responses of the calls that have completed.
     pub answers: Vec<A>,
-    /// One for each call that waits. These don't count as under way: the calls that they wait for must get through.
+    /// The futures of the calls that are waiting for something. They do not count as in flight, because the calls that
+    /// they wait for must still be read.
     pub waiting: Vec<BoxFuture<'static, A>>,
 }
 
 impl<A> CallAnswers<A> {
-    /// The answer to a single call.
+    /// Wraps the response to a single call.
     pub fn one(answer: A) -> Self {
         Self { answers: vec![answer], waiting: Vec::new() }
     }
@@ -95,21 +97,21 @@ pub fn serve<H: Handler>(
 
 struct OpenStream<H: Handler> {
     handler: H,
-    /// `None` once nothing more is read.
+    /// The incoming messages, or `None` once the stream has stopped reading.
     requests: Option<BoxStream<'static, H::Request>>,
     closing: BoxFuture<'static, H::Failure>,
-    /// Calls in `under_way`.
+    /// The number of calls in `in_flight`.
     calls: usize,
     under_way: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
     waiting: FuturesUnordered<BoxFuture<'static, H::Answer>>,
-    /// Answers for the next message.
+    /// The responses that are ready for the next message.
     ready: Vec<H::Answer>,
-    /// Why nothing more is read, unless the caller ended the stream.
+    /// The reason why the stream stopped reading, unless the caller ended it.
     failure: Option<H::Failure>,
 }
 
 impl<H: Handler> OpenStream<H> {
-    /// The next answers; `None` at the end.
+    /// Returns the next message of responses, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Result<H::Response, Status>> {
         while self.ready.is_empty() {
             let is_open = self.requests.is_some();
@@ -149,7 +151,7 @@ impl<H: Handler> OpenStream<H> {
         }
     }
 
-    /// All answers that are ready, as far as they fit into a message; at least one.
+    /// Takes as many ready responses as fit into one message, but at least one.
     fn gather(&mut self) -> Vec<H::Answer> {
         let (mut count, mut bytes) = (0, 0);
         loop {
@@ -180,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// A call is answered with the size of its answer, once that is sent. An empty message is refused.
+    /// A test handler whose calls respond with the size that is sent to them. It rejects empty messages.
     struct Sizes;
 
     impl Handler for Sizes {
@@ -214,7 +216,7 @@ mod tests {
         call
     }
 
-    /// What a stream gives without waiting.
+    /// Returns the messages that `stream` yields without waiting.
     fn given(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
         let next = || Some(stream.next().now_or_never()??.map_err(|status| status.message().to_owned()));
         std::iter::from_fn(next).collect()
