@@ -238,7 +238,7 @@ async fn hand_out<C, A>(
             Ok(None) => return Status::unavailable("the replica ended the stream"),
             Err(_) if shared.callers.is_empty() => {
                 // Mark the stream as ended while holding the lock, so that no new call is sent on it.
-                let status = Status::unavailable("nobody needs the stream");
+                let status = Status::unavailable("the stream was closed because it was idle");
                 shared.ended = Some(Unanswered::Unsent(status.clone()));
                 return status;
             }

@@ -34,7 +34,7 @@ impl Content {
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
         // If the path is itself PEM data, keep it out of the error message, which may be logged.
         if forms::is_pem(path.as_os_str().as_encoded_bytes()) {
-            return Err(TlsError("a certificate or key stands where the name of its file belongs".to_owned()));
+            return Err(TlsError("expected a file name, but got the content of a certificate or key".to_owned()));
         }
         let bad = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
         let mut bytes = Vec::new();
@@ -79,7 +79,7 @@ impl Content {
     /// Fails if a certificate or the key is damaged, or if no certificate matches the key.
     pub(crate) fn with_key(&self, key: &Self) -> Result<CertifiedKey, TlsError> {
         let signs = provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.bad("its key is of a kind that is not supported: RSA with 2,048 to 4,096 bits, ECDSA P-256 and P-384, and Ed25519 are")
+            key.bad("the key type is not supported: use RSA with 2,048 to 4,096 bits, ECDSA P-256 or P-384, or Ed25519")
         })?;
         let mut chain = self.certificates()?;
         let own = chain.iter().position(|der| belongs(&signs, der));
@@ -100,12 +100,12 @@ impl Content {
         let found = found.ok_or_else(|| self.lacks(&sections, "private key"))?;
         let file = self.path.display();
         if found.is_encrypted() {
-            let why = "its key has a passphrase, which nobody types at a start";
-            return Err(self.bad(format!("{why}: `openssl pkey -in {file} -out NEW` takes it off")));
+            let why = "the key has a passphrase, which is not supported";
+            return Err(self.bad(format!("{why}: `openssl pkey -in {file} -out NEW` removes it")));
         }
         if found.label.starts_with("OPENSSH") {
             return Err(
-                self.bad("its key is in a form of SSH: `ssh-keygen -p -m PKCS8 -f COPY` changes that of a copy")
+                self.bad("the key is in OpenSSH format: copy it, and convert the copy with `ssh-keygen -p -m PKCS8 -f COPY`")
             );
         }
         found.decode(found.label).map_err(|why| self.bad(why))
@@ -147,7 +147,7 @@ impl Content {
             };
             let (line, label, file) = (section.line, section.label, self.path.display());
             return Err(
-                self.bad(format!("line {line}: `{command} -in {file} -out NEW` makes PEM certificates of a {label}"))
+                self.bad(format!("line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"))
             );
         }
         if found.is_empty() { Err(self.lacks(sections, "certificate")) } else { Ok(found) }

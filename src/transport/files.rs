@@ -121,7 +121,7 @@ impl<T: Send + Sync + 'static> Files<T> {
             }
             Err(problem) if seen.problem.as_ref() == Some(&problem) => {}
             Err(problem) => {
-                tracing::error!(%problem, "changed certificates cannot be used: the ones before stay in use");
+                tracing::error!(%problem, "changed certificates cannot be used: the previous ones stay in use");
                 seen.problem = Some(problem);
             }
         }
@@ -168,7 +168,7 @@ impl ReplicaFiles {
             let why = words::of_handshake(&error);
             return Err(match error {
                 Error::InvalidCertificate(CertificateError::UnknownIssuer) => cert
-                    .bad(format!("{why}. If there are others between it and the CA, they belong into the same file")),
+                    .bad(format!("{why}. If it has intermediate certificates, add them to the same file")),
                 _ => cert.bad(why),
             });
         }
@@ -207,7 +207,7 @@ pub(crate) fn cas(content: &Content) -> Result<RootCertStore, TlsError> {
     if content.certificates()?.iter().any(may_vouch) {
         return content.roots();
     }
-    Err(content.bad("it has the certificate of a server, and none of a CA: take that of the CA which has signed it"))
+    Err(content.bad("it contains a server certificate but no CA certificate: use the certificate of the CA that signed it"))
 }
 
 /// Checks that the certificate chain `new` may replace the one in use. A certificate that is not valid yet is held back

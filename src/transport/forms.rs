@@ -16,7 +16,7 @@ pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) 
     let (file, is_key) = (path.display(), wanted.ends_with("key"));
     let has = |end: &str| labels.iter().any(|label| label.ends_with(end));
     let found = match labels {
-        _ if has("CERTIFICATE REQUEST") => "a request for a certificate, which its CA has yet to sign",
+        _ if has("CERTIFICATE REQUEST") => "a certificate signing request, which a CA must sign first",
         _ if has("PRIVATE KEY") => "a private key",
         _ if has("CERTIFICATE") => "a certificate",
         _ if has("PUBLIC KEY") => "a public key",
@@ -31,19 +31,19 @@ fn no_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wanted: &str
         _ if bytes.trim_ascii().is_empty() => "it is empty".to_owned(),
         // PKCS#12 is an ASN.1 sequence that begins with version 3.
         [0x30, 0x80, 2, 1, 3, ..] | [0x30, 0x82, _, _, 2, 1, 3, ..] => {
-            format!("it is in the form of PKCS#12: `openssl pkcs12 -in {file} -nodes -out NEW` makes PEM of it")
+            format!("it is in PKCS#12 format: `openssl pkcs12 -in {file} -nodes -out NEW` makes PEM of it")
         }
         [0x30, ..] => {
             let kind = if is_key { "pkey" } else { "x509" };
-            format!("it is in the form of DER: `openssl {kind} -inform der -in {file} -out NEW` makes PEM of it")
+            format!("it is in DER format: `openssl {kind} -inform der -in {file} -out NEW` makes PEM of it")
         }
         [0xfe, 0xed, 0xfe, 0xed, ..] => format!(
-            "it is a keystore of Java: `keytool -importkeystore -srckeystore {file} -destkeystore NEW.p12 -deststoretype \
-             pkcs12` makes PKCS#12 of it, and `openssl pkcs12 -in NEW.p12 -nodes -out NEW` makes PEM of that"
+            "it is a Java keystore: `keytool -importkeystore -srckeystore {file} -destkeystore NEW.p12 -deststoretype \
+             pkcs12` converts it to PKCS#12, and `openssl pkcs12 -in NEW.p12 -nodes -out NEW` converts that to PEM"
         ),
         _ if bytes.trim_ascii().starts_with(BEGIN_IN_BASE64) => {
             format!("it is PEM in base64: `base64 -d {file}` prints the PEM")
         }
-        _ => format!("it has no {wanted} in the form of PEM"),
+        _ => format!("it has no {wanted} in PEM format"),
     }
 }

@@ -220,7 +220,7 @@ impl Door {
     /// been logged.
     pub async fn take(&self, stream: TcpStream) -> io::Result<Connection> {
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "a connection delays small writes");
+            tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
         }
         let Some(tls) = &self.tls else { return Ok(self.plain(stream)) };
         let from = stream.peer_addr();
@@ -271,7 +271,7 @@ impl Door {
         let mut told_at = self.told_at.lock();
         if told_at.is_none_or(|at| at.elapsed() >= limits::TELL_EVERY) {
             *told_at = Some(Instant::now());
-            tracing::warn!(%from, %why, "a connection was refused; further ones of the next minute are not logged");
+            tracing::warn!(%from, %why, "a connection was refused; further refusals are not logged for a minute");
         }
     }
 }
@@ -330,7 +330,7 @@ fn go_away(why: &str) -> Vec<u8> {
 
 fn bad_request(why: &str) -> Vec<u8> {
     let head = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n";
-    let text = format!("{why}. Browsers and curl begin its address with https://\n");
+    let text = format!("{why}. In a browser or curl, use an https:// address\n");
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 
@@ -401,7 +401,7 @@ impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // HTTP/2 always has a read pending, so this closes the connection immediately.
         if self.distrusted.as_mut().is_some_and(|distrusted| distrusted.as_mut().poll(cx).is_ready()) {
-            let why = "the CA that vouched for the other side is no longer trusted";
+            let why = "the CA that signed the peer's certificate is no longer trusted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
         Pin::new(&mut self.io).poll_read(cx, buffer)

@@ -89,12 +89,12 @@ pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
 /// Fails if a host is invalid, the CA has expired, or the CA's key does not match its certificate.
 pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> Result<Pair, TlsError> {
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
-        return Err(TlsError(format!("{wrong:?} is neither the name nor the address of a host")));
+        return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
     let (authority, key) = (Content::of(Path::new("ca.pem"), &ca.cert), Content::of(Path::new("ca.key"), &ca.key));
     let signs = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
-        key.bad(format!("its key cannot sign in this form: `{command}` changes it; ECDSA P-256 or P-384 and RSA can"))
+        key.bad(format!("the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format, which `{command}` produces"))
     })?;
     let issuer =
         Issuer::from_ca_cert_der(&authority.certificates()?[0], signs).map_err(|error| authority.bad(error))?;
@@ -117,7 +117,7 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     let cert = params.signed_by(&key, &issuer).map_err(failed)?;
     match vouched(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
         Err(error) if words::of_time(&error).is_none() => {
-            Err(TlsError("the CA's key is not that of its certificate".to_owned()))
+            Err(TlsError("the CA's key does not match its certificate".to_owned()))
         }
         Ok(()) | Err(_) => Ok(Pair { cert: cert.pem(), key: key.serialize_pem() }),
     }
@@ -283,7 +283,7 @@ fn describe_all(content: &Content) -> Result<Vec<Description>, TlsError> {
 }
 
 fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
-    let (_, found) = x509_parser::parse_x509_certificate(der).map_err(|error| format!("a certificate: {error}"))?;
+    let (_, found) = x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
     let names = found.subject_alternative_name().map_err(|error| format!("a certificate's names: {error}"))?;
     let names = names.map(|names| names.value.general_names.iter().filter_map(host).collect()).unwrap_or_default();
     let moment = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));

@@ -33,14 +33,14 @@ pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
         let Some(at) = begin.into_iter().chain(end).min() else { return Ok(found) };
         line += lines(&rest[..at]);
         if begin != Some(at) {
-            return Err(format!("line {line}: what ends here has no beginning"));
+            return Err(format!("line {line}: this END line has no matching BEGIN line"));
         }
         let section = rest[at + BEGIN.len()..].split_once(DASHES).and_then(|(label, after)| {
             let (body, after) = after.split_once(DASHES)?;
             let after = after.strip_prefix(&format!("END {label}{DASHES}"))?;
             Some((Section { line, label, body }, after))
         });
-        let (section, after) = section.ok_or_else(|| format!("line {line}: what begins here has no end"))?;
+        let (section, after) = section.ok_or_else(|| format!("line {line}: this BEGIN line has no matching END line"))?;
         line += lines(&rest[at..rest.len() - after.len()]);
         rest = after;
         found.push(section);
@@ -66,7 +66,7 @@ impl Section<'_> {
         let is_strange = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
         if let Some(at) = self.body.find(is_strange) {
             let (line, strange) = (self.line + lines(&self.body[..at]), self.body[at..].chars().next());
-            return Err(format!("line {line}: {:?} cannot be there", strange.unwrap_or_default()));
+            return Err(format!("line {line}: unexpected character {:?}", strange.unwrap_or_default()));
         }
         let body: String = self.body.split_whitespace().collect();
         let text = format!("{BEGIN}{label}{DASHES}\n{body}\n{END}{label}{DASHES}\n");
@@ -75,7 +75,7 @@ impl Section<'_> {
 
     /// Returns the error message for a damaged section.
     pub(crate) fn damaged(&self) -> String {
-        format!("line {}: what begins here is damaged", self.line)
+        format!("line {}: the PEM section that begins here is damaged", self.line)
     }
 }
 
@@ -97,9 +97,9 @@ mod tests {
         assert_eq!(found(&format!("{one}{one}")), ["1 A", "3 A"], "the first file had no last line end");
         assert_eq!(found(&format!("subject=CN = a\r\n\u{feff}{}", one.replace('\n', "\r\n"))), ["2 A"]);
         assert_eq!(found(&one.replace('\n', " ")), ["1 A"]);
-        assert_eq!(found(&one[1..]), ["line 3: what ends here has no beginning"]);
-        assert_eq!(found(&one[..20]), ["line 1: what begins here has no end"]);
-        assert_eq!(found(&format!("\n{}{one}", &one[..24])), ["line 2: what begins here has no end"]);
-        assert_eq!(found(&one.replace("END A", "END B")), ["line 1: what begins here has no end"]);
+        assert_eq!(found(&one[1..]), ["line 3: this END line has no matching BEGIN line"]);
+        assert_eq!(found(&one[..20]), ["line 1: this BEGIN line has no matching END line"]);
+        assert_eq!(found(&format!("\n{}{one}", &one[..24])), ["line 2: this BEGIN line has no matching END line"]);
+        assert_eq!(found(&one.replace("END A", "END B")), ["line 1: this BEGIN line has no matching END line"]);
     }
 }

@@ -65,7 +65,7 @@ fn of_certificate(wrong: &CertificateError) -> String {
             format!("its certificate is for {}, not for {}", names.join(", "), expected.to_str())
         }
         CertificateError::ApplicationVerificationFailure => {
-            "it shows another certificate than the one that it announced".to_owned()
+            "its certificate does not have the fingerprint that it announced".to_owned()
         }
         CertificateError::InvalidPurposeContext { required, .. } => {
             format!("its certificate is not for {required}, as its Extended Key Usage says")
