@@ -143,7 +143,7 @@ impl Dialer {
             Err(error) if self.or_plain && error.kind == Kind::NotTls => {
                 reach(&uri, limit).await.map(Connection::plain)
             }
-            Err(error) if error.kind == Kind::Misfit => Err(error.with(self.refused())),
+            Err(error) if error.kind == Kind::Misfit => Err(error.with_reload_error(self.refused())),
             done => done,
         }
     }
@@ -201,7 +201,7 @@ impl Side {
         };
         let stream = match tokio::time::timeout(HANDSHAKE, handshake).await {
             Ok(stream) => stream?,
-            Err(_) => return Err(DialError { kind: Kind::Silent, words: "no TLS handshake in time".to_owned() }),
+            Err(_) => return Err(DialError { kind: Kind::Silent, message: "no TLS handshake in time".to_owned() }),
         };
         Ok(Connection::secure(TlsStream::Client(stream), self.trust.as_ref()))
     }
@@ -220,7 +220,7 @@ fn host(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     ServerName::try_from(host.clone()).map_err(|error| DialError {
         kind: Kind::Misfit,
-        words: format!("{host:?} cannot be in a certificate: {error}"),
+        message: format!("{host:?} cannot be in a certificate: {error}"),
     })
 }
 
@@ -248,10 +248,7 @@ fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 /// An error from opening a connection. No request was sent on it.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{words}")]
-pub struct DialError {
-    kind: Kind,
-    words: String,
+#[error("{message}")] pub struct DialError { kind: Kind, message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -266,9 +263,9 @@ enum Kind {
 
 impl DialError {
     /// Appends the error from reloading the certificate files, if any, because it may be the cause of this one.
-    fn with(mut self, refused: Option<TlsError>) -> Self {
+    fn with_reload_error(mut self, refused: Option<TlsError>) -> Self {
         if let Some(why) = refused {
-            self.words = format!("{}; changed files are not in use: {why}", self.words);
+            self.message = format!("{}; changed files are not in use: {why}", self.message);
         }
         self
     }
@@ -281,7 +278,7 @@ impl From<io::Error> for DialError {
             Some(_) => Kind::Misfit,
             None => Kind::Silent,
         };
-        Self { kind, words: words::of_io(error).to_string() }
+        Self { kind, message: words::of_io(error).to_string() }
     }
 }
 

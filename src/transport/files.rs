@@ -263,9 +263,7 @@ mod tests {
                 began.send(()).unwrap();
                 waits.lock().recv().unwrap();
             }
-            Ok(text)
-        });
-        let files = files.unwrap();
+            Ok(text) }); let files = files.unwrap();
         write("2");
         thread::scope(|scope| {
             scope.spawn(|| files.look());

@@ -190,12 +190,12 @@ impl Door {
     /// Returns the certificate that the port currently presents, followed by its intermediates. The list is empty
     /// without TLS.
     pub fn shown(&self) -> Vec<CertificateDer<'static>> {
-        self.tls.as_ref().map(|tls| tls.made().chain.clone()).unwrap_or_default()
+        self.tls.as_ref().map(|tls| tls.value().chain.clone()).unwrap_or_default()
     }
 
     /// Returns the CAs currently trusted for client certificates. The list is empty if the port requires none.
     pub fn trusted(&self) -> Vec<CertificateDer<'static>> {
-        let trust = self.tls.as_ref().and_then(|tls| tls.made().trust.clone());
+        let trust = self.tls.as_ref().and_then(|tls| tls.value().trust.clone());
         trust.map(|trust| trust.roots).unwrap_or_default()
     }
 
