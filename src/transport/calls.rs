@@ -109,10 +109,10 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         // Create the guard before spawning, because a runtime that is shutting down may drop the task without polling
         // it.
         let why = Unanswered::Unsent(Status::unavailable("the runtime that carried the stream was shut down"));
-        let mut end = End { shared: Arc::clone(&shared), why };
+        let mut end = EndGuard { shared: Arc::clone(&shared), why };
         tokio::spawn(async move {
             end.why = match opening.await {
-                Ok(answers) => Unanswered::Unsent(hand_out(answers, &end.shared, rules.idle).await),
+                Ok(answers) => Unanswered::Unsent(deliver_responses(answers, &end.shared, rules.idle).await),
                 // `Unimplemented` proves that nothing happened only while opening. On an open stream, calls may already
                 // have run.
                 Err(status) if status.code() == Code::Unimplemented => Unanswered::Unserved,
@@ -216,7 +216,7 @@ impl<C, A> Stream for Batches<C, A> {
 }
 
 /// Delivers responses to their callers until the stream ends, and returns the reason why it ended.
-async fn hand_out<C, A>(
+async fn deliver_responses<C, A>(
     mut messages: impl Stream<Item = Result<Vec<(u64, A)>, Status>> + Unpin,
     shared: &Mutex<Shared<C, A>>,
     idle: Option<Duration>,
@@ -253,13 +253,13 @@ async fn hand_out<C, A>(
 }
 
 /// A guard that fails all pending calls when it is dropped, including when the runtime shuts down.
-struct End<C, A> {
+struct EndGuard<C, A> {
     shared: Arc<Mutex<Shared<C, A>>>,
     /// The error to report for calls that were not sent.
     why: Unanswered,
 }
 
-impl<C, A> Drop for End<C, A> {
+impl<C, A> Drop for EndGuard<C, A> {
     fn drop(&mut self) {
         let (callers, first_unsent) = {
             let mut shared = self.shared.lock();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     /// Opens a stream to a fake server that responds to each message in reverse order and records its number of calls.
-    fn served(rules: Rules, seen: &Arc<Mutex<Vec<usize>>>) -> Numbers {
+    fn echo_stream(rules: Rules, seen: &Arc<Mutex<Vec<usize>>>) -> Numbers {
         let seen = Arc::clone(seen);
         Numbers::open(rules, |batches| async move {
             Ok(batches.map(move |calls| {
@@ -308,9 +308,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_share_messages_and_each_gets_its_own_answer() {
+    async fn batches_calls_and_matches_responses_by_tag() {
         let seen = Arc::default();
-        let stream = served(RULES, &seen);
+        let stream = echo_stream(RULES, &seen);
         let mut answers: Vec<_> = (0..20).map(|number| send(&stream, number, 1)).collect();
         // Simulate a caller that gives up.
         drop(answers.remove(7));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_not_sent_when_the_stream_broke_had_no_effect() {
+    async fn broken_stream_distinguishes_sent_from_unsent_calls() {
         let stream = Numbers::open(RULES, |mut batches| async move {
             assert!(batches.next().await.is_some());
             Err::<Messages, _>(Status::unavailable("broken"))
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_sent_on_an_open_stream_is_lost_whatever_ends_it() {
+    async fn sent_call_is_reported_lost_even_for_unimplemented() {
         let stream = Numbers::open(RULES, |batches| async move {
             Ok::<Messages, _>(batches.map(|_| Err(Status::unimplemented("no such call"))).boxed())
         });
@@ -342,8 +342,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_without_calls_is_closed() {
-        let stream = served(Rules { idle: Some(Duration::from_millis(1)), ..RULES }, &Arc::default());
+    async fn idle_stream_is_closed() {
+        let stream = echo_stream(Rules { idle: Some(Duration::from_millis(1)), ..RULES }, &Arc::default());
         assert_eq!(send(&stream, 1, 1).await.unwrap().unwrap(), 1);
         let closed = async {
             while stream.standing() == Standing::Open {

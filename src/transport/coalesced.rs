@@ -20,32 +20,32 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The number of buffered bytes at which the buffer is written without waiting for a flush. It can be exceeded by one
 /// frame.
-const KEPT: usize = 64 << 10;
+const BUFFER_LIMIT_BYTES: usize = 64 << 10;
 
 /// A connection whose writes are coalesced.
 pub struct CoalescedWrites<T, F> {
     io: T,
     /// A function that returns `true` if more writes may follow immediately.
-    gathers: F,
+    expects_more: F,
     /// The buffered bytes. The buffer is freed when it is empty, because most connections are idle.
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
     /// The number of buffered bytes that have already been written.
     written: usize,
     /// The yield that the current flush waits for. It is set until the flush completes.
-    turn: Option<Arc<Turn>>,
+    pending_yield: Option<Arc<YieldSignal>>,
 }
 
 /// A waker that records that all other runnable tasks have had their turn.
 #[derive(Default)]
-struct Turn {
-    over: AtomicBool,
+struct YieldSignal {
+    is_done: AtomicBool,
     /// The waker of the task that is flushing.
     task: AtomicWaker,
 }
 
-impl Wake for Turn {
+impl Wake for YieldSignal {
     fn wake(self: Arc<Self>) {
-        self.over.store(true, Ordering::Release);
+        self.is_done.store(true, Ordering::Release);
         self.task.wake();
     }
 }
@@ -53,19 +53,19 @@ impl Wake for Turn {
 impl<T: AsyncWrite + Unpin, F> CoalescedWrites<T, F> {
     /// Wraps `io`. `expects_more` returns `true` if more writes may follow immediately, in which case a flush waits for
     /// them.
-    pub fn new(io: T, gathers: F) -> Self {
-        Self { io, gathers, kept: Vec::new(), written: 0, turn: None }
+    pub fn new(io: T, expects_more: F) -> Self {
+        Self { io, expects_more, buffered: Vec::new(), written: 0, pending_yield: None }
     }
 
     /// Writes the buffered bytes to the connection.
-    fn poll_kept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.written < self.kept.len() {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.kept[self.written..]))? {
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.buffered.len() {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.buffered[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.written += written,
             }
         }
-        (self.kept, self.written) = (Vec::new(), 0);
+        (self.buffered, self.written) = (Vec::new(), 0);
         Poll::Ready(Ok(()))
     }
 }
@@ -78,35 +78,35 @@ impl<T: AsyncRead + Unpin, F: Unpin> AsyncRead for CoalescedWrites<T, F> {
 
 impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for CoalescedWrites<T, F> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        if self.kept.len() >= KEPT {
-            ready!(self.poll_kept(cx))?;
+        if self.buffered.len() >= BUFFER_LIMIT_BYTES {
+            ready!(self.poll_write_buffered(cx))?;
         }
-        self.kept.extend_from_slice(buffer);
+        self.buffered.extend_from_slice(buffer);
         Poll::Ready(Ok(buffer.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.turn.is_none() && !self.kept.is_empty() && (self.gathers)() {
-            let turn = Arc::<Turn>::default();
+        if self.pending_yield.is_none() && !self.buffered.is_empty() && (self.expects_more)() {
+            let pending_yield = Arc::<YieldSignal>::default();
             // Yield with a separate waker, which tokio calls after all runnable tasks. The task's own waker also fires
             // whenever one of them has something to write.
-            let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&turn))));
-            self.turn = Some(turn);
+            let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&pending_yield))));
+            self.pending_yield = Some(pending_yield);
         }
-        if let Some(turn) = &self.turn {
+        if let Some(pending_yield) = &self.pending_yield {
             // Register the waker before checking the flag, so that a wakeup in between is not missed.
-            turn.task.register(cx.waker());
-            if !turn.over.load(Ordering::Acquire) {
+            pending_yield.task.register(cx.waker());
+            if !pending_yield.is_done.load(Ordering::Acquire) {
                 return Poll::Pending;
             }
         }
-        ready!(self.poll_kept(cx))?;
-        self.turn = None;
+        ready!(self.poll_write_buffered(cx))?;
+        self.pending_yield = None;
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_kept(cx))?;
+        ready!(self.poll_write_buffered(cx))?;
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
@@ -148,18 +148,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_flushed_is_one_write() {
+    fn flush_combines_frames_into_one_write() {
         let mut connection = CoalescedWrites::new(Writes::default(), || false);
         for _ in 0..2 {
             assert!(write(&mut connection, &[b"ab", b"cd"]));
         }
         assert!(write(&mut connection, &[b"1234567"]), "all of it, however often that takes");
         assert_eq!(connection.io.0, [&b"abcd"[..], b"abcd", b"12345", b"67"]);
-        assert_eq!(connection.kept.capacity(), 0, "an idle connection takes no memory for it");
+        assert_eq!(connection.buffered.capacity(), 0, "an idle connection takes no memory for it");
     }
 
     #[tokio::test]
-    async fn where_more_may_follow_a_flush_waits_until_all_others_have_run() {
+    async fn flush_yields_to_other_tasks_if_more_may_follow() {
         let mut connection = CoalescedWrites::new(Writes::default(), || true);
         for _ in 0..2 {
             assert!(!write(&mut connection, &[b"a"]), "others may have something to write, too");

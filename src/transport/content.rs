@@ -18,15 +18,15 @@ use crate::pem::{self, Section};
 use crate::{TlsError, forms, provider};
 
 /// The size limit for a certificate or key file. A system's bundle of trusted CAs takes about a quarter of it.
-const BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The content of a certificate or key file, with its path for error messages.
-pub(crate) struct Content {
+pub(crate) struct PemFile {
     path: PathBuf,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Content {
+impl PemFile {
     /// Reads a file.
     ///
     /// # Errors
@@ -36,12 +36,12 @@ impl Content {
         if forms::is_pem(path.as_os_str().as_encoded_bytes()) {
             return Err(TlsError("expected a file name, but got the content of a certificate or key".to_owned()));
         }
-        let bad = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
+        let error_with_path = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
         let mut bytes = Vec::new();
-        let file = std::fs::File::open(path).map_err(|error| bad(&error))?;
-        let length = file.take(BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| bad(&error))?;
-        if length as u64 > BYTES_MAX {
-            return Err(bad(&format_args!("it has more than {BYTES_MAX} bytes")));
+        let file = std::fs::File::open(path).map_err(|error| error_with_path(&error))?;
+        let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(|error| error_with_path(&error))?;
+        if length as u64 > MAX_FILE_BYTES {
+            return Err(error_with_path(&format_args!("it has more than {MAX_FILE_BYTES} bytes")));
         }
         Ok(Self { path: path.to_path_buf(), bytes })
     }
@@ -67,7 +67,7 @@ impl Content {
     pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
         let (mut roots, text) = (RootCertStore::empty(), self.text());
         for (line, der) in self.certificates_of(&self.sections(&text)?)? {
-            roots.add(der).map_err(|error| self.bad(format!("line {line}: this CA cannot be used: {error}")))?;
+            roots.add(der).map_err(|error| self.error_with_path(format!("line {line}: this CA cannot be used: {error}")))?;
         }
         Ok(roots)
     }
@@ -78,15 +78,15 @@ impl Content {
     /// # Errors
     /// Fails if a certificate or the key is damaged, or if no certificate matches the key.
     pub(crate) fn with_key(&self, key: &Self) -> Result<CertifiedKey, TlsError> {
-        let signs = provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.bad("the key type is not supported: use RSA with 2,048 to 4,096 bits, ECDSA P-256 or P-384, or Ed25519")
+        let signing_key = provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
+            key.error_with_path("the key type is not supported: use RSA with 2,048 to 4,096 bits, ECDSA P-256 or P-384, or Ed25519")
         })?;
         let mut chain = self.certificates()?;
-        let own = chain.iter().position(|der| belongs(&signs, der));
+        let own = chain.iter().position(|der| key_matches(&signing_key, der));
         let own =
-            own.ok_or_else(|| key.bad(format!("it is not the key of the certificate in {}", self.path.display())))?;
+            own.ok_or_else(|| key.error_with_path(format!("it is not the key of the certificate in {}", self.path.display())))?;
         chain[..=own].rotate_right(1);
-        Ok(CertifiedKey::new(chain, signs))
+        Ok(CertifiedKey::new(chain, signing_key))
     }
 
     /// Returns the private key in the file.
@@ -97,30 +97,30 @@ impl Content {
         let text = self.text();
         let sections = self.sections(&text)?;
         let found = sections.iter().find(|section| section.label.ends_with("PRIVATE KEY"));
-        let found = found.ok_or_else(|| self.lacks(&sections, "private key"))?;
+        let found = found.ok_or_else(|| self.missing_error(&sections, "private key"))?;
         let file = self.path.display();
         if found.is_encrypted() {
             let why = "the key has a passphrase, which is not supported";
-            return Err(self.bad(format!("{why}: `openssl pkey -in {file} -out NEW` removes it")));
+            return Err(self.error_with_path(format!("{why}: `openssl pkey -in {file} -out NEW` removes it")));
         }
         if found.label.starts_with("OPENSSH") {
             return Err(
-                self.bad("the key is in OpenSSH format: copy it, and convert the copy with `ssh-keygen -p -m PKCS8 -f COPY`")
+                self.error_with_path("the key is in OpenSSH format: copy it, and convert the copy with `ssh-keygen -p -m PKCS8 -f COPY`")
             );
         }
-        found.decode(found.label).map_err(|why| self.bad(why))
+        found.decode(found.label).map_err(|why| self.error_with_path(why))
     }
 
     /// Returns the file's text. It is decoded as UTF-16 if it has that byte order mark, as files written by PowerShell
     /// do.
     fn text(&self) -> Cow<'_, str> {
-        let Some(wide) = self.bytes.strip_prefix(b"\xff\xfe") else { return String::from_utf8_lossy(&self.bytes) };
-        let units: Vec<u16> = wide.chunks_exact(2).map(|unit| u16::from_le_bytes([unit[0], unit[1]])).collect();
+        let Some(utf16) = self.bytes.strip_prefix(b"\xff\xfe") else { return String::from_utf8_lossy(&self.bytes) };
+        let units: Vec<u16> = utf16.chunks_exact(2).map(|unit| u16::from_le_bytes([unit[0], unit[1]])).collect();
         String::from_utf16_lossy(&units).into()
     }
 
     fn sections<'a>(&self, text: &'a str) -> Result<Vec<Section<'a>>, TlsError> {
-        pem::sections(text).map_err(|why| self.bad(why))
+        pem::sections(text).map_err(|why| self.error_with_path(why))
     }
 
     /// Decodes the certificates among `sections`, each with its line number.
@@ -129,13 +129,13 @@ impl Content {
         for section in sections {
             let command = match section.label {
                 "CERTIFICATE" | "X509 CERTIFICATE" => {
-                    let der: CertificateDer<'static> = section.decode("CERTIFICATE").map_err(|why| self.bad(why))?;
+                    let der: CertificateDer<'static> = section.decode("CERTIFICATE").map_err(|why| self.error_with_path(why))?;
                     let is_damaged = matches!(
                         ParsedCertificate::try_from(&der),
                         Err(Error::InvalidCertificate(CertificateError::BadEncoding))
                     );
                     if is_damaged {
-                        return Err(self.bad(section.damaged()));
+                        return Err(self.error_with_path(section.damaged()));
                     }
                     found.push((section.line, der));
                     continue;
@@ -147,24 +147,24 @@ impl Content {
             };
             let (line, label, file) = (section.line, section.label, self.path.display());
             return Err(
-                self.bad(format!("line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"))
+                self.error_with_path(format!("line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"))
             );
         }
-        if found.is_empty() { Err(self.lacks(sections, "certificate")) } else { Ok(found) }
+        if found.is_empty() { Err(self.missing_error(sections, "certificate")) } else { Ok(found) }
     }
 
-    fn lacks(&self, sections: &[Section<'_>], wanted: &str) -> TlsError {
+    fn missing_error(&self, sections: &[Section<'_>], wanted: &str) -> TlsError {
         let labels: Vec<&str> = sections.iter().map(|section| section.label).collect();
-        self.bad(forms::explain(&self.path, &self.bytes, &labels, wanted))
+        self.error_with_path(forms::explain(&self.path, &self.bytes, &labels, wanted))
     }
 
     /// Returns an error about this file, prefixed with its path.
-    pub(crate) fn bad(&self, why: impl std::fmt::Display) -> TlsError {
+    pub(crate) fn error_with_path(&self, why: impl std::fmt::Display) -> TlsError {
         TlsError(format!("{}: {why}", self.path.display()))
     }
 }
 
 /// Returns `true` if `key` is the private key of the certificate `der`.
-fn belongs(key: &Arc<dyn SigningKey>, der: &CertificateDer<'static>) -> bool {
+fn key_matches(key: &Arc<dyn SigningKey>, der: &CertificateDer<'static>) -> bool {
     CertifiedKey::new(vec![der.clone()], Arc::clone(key)).keys_match().is_ok()
 }

@@ -30,22 +30,22 @@ use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
 use crate::coalesced::CoalescedWrites;
-use crate::content::Content;
-use crate::files::{Files, cas};
+use crate::content::PemFile;
+use crate::files::{Files, trusted_cas};
 use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, Trust};
 use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
 /// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
 /// connect at once, as after a failover.
-const HANDSHAKE: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The TLS configuration of a client: whom it trusts and which certificate it presents.
 #[derive(Debug)]
-struct Side {
+struct ClientTls {
     config: Arc<ClientConfig>,
     /// The client certificate followed by its intermediates. Empty if the client presents none.
-    shown: Vec<CertificateDer<'static>>,
+    client_chain: Vec<CertificateDer<'static>>,
     /// The name that the server's certificate must have. If `None`, the endpoint's host is used.
     name: Option<ServerName<'static>>,
     /// The CAs that are trusted for the server. Set only if the client presents a certificate.
@@ -55,7 +55,7 @@ struct Side {
 /// Opens TLS connections. Clones share the same certificate files.
 #[derive(Debug, Clone)]
 pub struct Dialer {
-    tls: Arc<Files<Side>>,
+    tls: Arc<Files<ClientTls>>,
     or_plain: bool,
 }
 
@@ -66,7 +66,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the file cannot be read or contains no usable CA.
     pub fn trusting(ca: &Path) -> Result<Self, TlsError> {
-        let files = Files::open(vec![ca.to_path_buf()], |contents, _| Side::trusting(&contents[0]))?;
+        let files = Files::open(vec![ca.to_path_buf()], |contents, _| ClientTls::trusting(&contents[0]))?;
         Ok(Self { tls: files, or_plain: false })
     }
 
@@ -76,7 +76,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the text contains no usable CA.
     pub fn trusting_text(name: &Path, ca: &str) -> Result<Self, TlsError> {
-        Ok(Self { tls: Files::fixed(Side::trusting(&Content::of(name, ca))?), or_plain: false })
+        Ok(Self { tls: Files::fixed(ClientTls::trusting(&PemFile::of(name, ca))?), or_plain: false })
     }
 
     /// Creates a dialer for mutual TLS with other replicas. If `or_plain` is `true`, it falls back to plaintext for a
@@ -86,14 +86,14 @@ impl Dialer {
     /// Fails if the files cannot be read or do not match each other.
     pub fn to_replicas(files: &ReplicaFiles, or_plain: bool) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
-            let (identity, roots) = ReplicaFiles::read(contents, &name, before.map(|before| &before.shown[..]))?;
+        let files = Files::open(files.paths(), move |contents, previous: Option<&ClientTls>| {
+            let (identity, roots) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.client_chain[..]))?;
             let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_root_certificates(roots);
-            let shown = identity.cert.clone();
-            let config = finish(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
-            let trust = Trust::after(before.and_then(|before| before.trust.as_ref()), contents[2].certificates()?);
-            Ok(Side { config, shown, name: Some(name.clone()), trust: Some(trust) })
+            let client_chain = identity.cert.clone();
+            let config = finish_config(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
+            let trust = Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            Ok(ClientTls { config, client_chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: files, or_plain })
     }
@@ -104,10 +104,10 @@ impl Dialer {
         let algorithms = provider().signature_verification_algorithms;
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let builder = builder.expect("the provider knows TLS 1.3").dangerous();
-        let verifier = Arc::new(OneCertificate { fingerprint, algorithms });
-        let config = finish(builder.with_custom_certificate_verifier(verifier).with_no_client_auth());
+        let verifier = Arc::new(PinnedCertificateVerifier { fingerprint, algorithms });
+        let config = finish_config(builder.with_custom_certificate_verifier(verifier).with_no_client_auth());
         let name = Some(ServerName::try_from(AGENT_NAME).expect("a DNS name"));
-        Self { tls: Files::fixed(Side { config, shown: Vec::new(), name, trust: None }), or_plain: false }
+        Self { tls: Files::fixed(ClientTls { config, client_chain: Vec::new(), name, trust: None }), or_plain: false }
     }
 
     /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set one
@@ -138,13 +138,13 @@ impl Dialer {
     /// Returns a human-readable description of the failure.
     pub(crate) async fn dial(&self, uri: Uri, limit: Duration) -> Result<Connection, DialError> {
         let side = self.tls.current().await;
-        let stream = reach(&uri, limit).await?;
-        match side.greet(&uri, stream).await {
-            Err(error) if self.or_plain && error.kind == Kind::NotTls => {
-                reach(&uri, limit).await.map(Connection::plain)
+        let stream = connect_tcp(&uri, limit).await?;
+        match side.handshake(&uri, stream).await {
+            Err(error) if self.or_plain && error.kind == DialErrorKind::NotTls => {
+                connect_tcp(&uri, limit).await.map(Connection::plain)
             }
-            Err(error) if error.kind == Kind::Misfit => Err(error.with_reload_error(self.refused())),
-            done => done,
+            Err(error) if error.kind == DialErrorKind::CertificateRejected => Err(error.with_reload_error(self.refused())),
+            result => result,
         }
     }
 }
@@ -171,20 +171,20 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
         async move {
             let connection = match dialer {
                 Some(dialer) => dialer.dial(uri, limit).await?,
-                None => reach(&uri, limit).await.map(Connection::plain)?,
+                None => connect_tcp(&uri, limit).await.map(Connection::plain)?,
             };
             // The connection owns this closure, and with it the guard.
-            let gathers = move || {
+            let expects_more = move || {
                 let _guard = &guard;
                 true
             };
-            Ok::<_, DialError>(TokioIo::new(CoalescedWrites::new(connection, gathers)))
+            Ok::<_, DialError>(TokioIo::new(CoalescedWrites::new(connection, expects_more)))
         }
     }))
 }
 
-impl Side {
-    async fn greet(&self, uri: &Uri, stream: TcpStream) -> Result<Connection, DialError> {
+impl ClientTls {
+    async fn handshake(&self, uri: &Uri, stream: TcpStream) -> Result<Connection, DialError> {
         let name = match &self.name {
             Some(name) => name.clone(),
             None => host(uri)?,
@@ -199,19 +199,19 @@ impl Side {
             }
             Ok(stream)
         };
-        let stream = match tokio::time::timeout(HANDSHAKE, handshake).await {
+        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(stream) => stream?,
-            Err(_) => return Err(DialError { kind: Kind::Silent, message: "no TLS handshake in time".to_owned() }),
+            Err(_) => return Err(DialError { kind: DialErrorKind::Unreachable, message: "no TLS handshake in time".to_owned() }),
         };
         Ok(Connection::secure(TlsStream::Client(stream), self.trust.as_ref()))
     }
 
     /// Builds a configuration that trusts servers signed by one of the CAs in `ca`.
-    fn trusting(ca: &Content) -> Result<Self, TlsError> {
+    fn trusting(ca: &PemFile) -> Result<Self, TlsError> {
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13, &TLS12]);
         let builder = builder.expect("the provider knows these versions");
-        let config = finish(builder.with_root_certificates(cas(ca)?).with_no_client_auth());
-        Ok(Self { config, shown: Vec::new(), name: None, trust: None })
+        let config = finish_config(builder.with_root_certificates(trusted_cas(ca)?).with_no_client_auth());
+        Ok(Self { config, client_chain: Vec::new(), name: None, trust: None })
     }
 }
 
@@ -219,28 +219,28 @@ impl Side {
 fn host(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     ServerName::try_from(host.clone()).map_err(|error| DialError {
-        kind: Kind::Misfit,
+        kind: DialErrorKind::CertificateRejected,
         message: format!("{host:?} cannot be in a certificate: {error}"),
     })
 }
 
 /// Opens a TCP connection in the same way as tonic.
-async fn reach(uri: &Uri, limit: Duration) -> Result<TcpStream, DialError> {
+async fn connect_tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, DialError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(limit));
     connector.oneshot(uri.clone()).await.map(TokioIo::into_inner).map_err(|error| {
-        let (mut words, mut cause) = (error.to_string(), std::error::Error::source(&error));
+        let (mut message, mut cause) = (error.to_string(), std::error::Error::source(&error));
         while let Some(error) = cause {
-            words = format!("{words}: {error}");
+            message = format!("{message}: {error}");
             cause = error.source();
         }
-        DialError { kind: Kind::Silent, words }
+        DialError { kind: DialErrorKind::Unreachable, message }
     })
 }
 
-fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
+fn finish_config(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)
@@ -248,17 +248,17 @@ fn finish(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 /// An error from opening a connection. No request was sent on it.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{message}")] pub struct DialError { kind: Kind, message: String,
+#[error("{message}")] pub struct DialError { kind: DialErrorKind, message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum DialErrorKind {
     /// The server could not be reached or did not respond in time.
-    Silent,
+    Unreachable,
     /// The server does not speak TLS.
     NotTls,
     /// One side does not accept the other's certificate.
-    Misfit,
+    CertificateRejected,
 }
 
 impl DialError {
@@ -274,11 +274,11 @@ impl DialError {
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         let kind = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-            Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Kind::NotTls,
-            Some(_) => Kind::Misfit,
-            None => Kind::Silent,
+            Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => DialErrorKind::NotTls,
+            Some(_) => DialErrorKind::CertificateRejected,
+            None => DialErrorKind::Unreachable,
         };
-        Self { kind, message: words::of_io(error).to_string() }
+        Self { kind, message: words::explain_io_error(error).to_string() }
     }
 }
 
@@ -288,7 +288,7 @@ pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<DialError>() {
-            return (error.kind != Kind::Silent).then(|| error.to_string());
+            return (error.kind != DialErrorKind::Unreachable).then(|| error.to_string());
         }
         // A TLS-only port rejects a plaintext HTTP/2 client with this GOAWAY code.
         if let Some(error) = error.downcast_ref::<h2::Error>()
@@ -304,12 +304,12 @@ pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
 
 /// A verifier that accepts only the certificate with one fingerprint.
 #[derive(Debug)]
-struct OneCertificate {
+struct PinnedCertificateVerifier {
     fingerprint: Fingerprint,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for OneCertificate {
+impl ServerCertVerifier for PinnedCertificateVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

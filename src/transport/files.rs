@@ -17,27 +17,27 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
-use crate::content::Content;
+use crate::content::PemFile;
 use crate::{ReplicaFiles, TlsError, provider, words};
 
 /// The minimum time between two checks of the files for changes.
-const LOOK: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that builds a value from the files' contents and the previous value, if any.
-type Make<T> = Box<dyn Fn(&[Content], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
+type Make<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value that is built from files and rebuilt when they change.
 pub(crate) struct Files<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
-    made: ArcSwap<T>,
-    seen: Mutex<Seen>,
+    value: ArcSwap<T>,
+    reload_state: Mutex<ReloadState>,
     /// Held during a reload. On a slow file system the next reload may be due before this one ends, and the older one
     /// must not overwrite the newer one's result.
-    looking: Mutex<()>,
+    reload_lock: Mutex<()>,
 }
 
-struct Seen {
+struct ReloadState {
     at: Instant,
     /// The hash of the contents from which `value` was built.
     hash: [u8; 32],
@@ -52,20 +52,20 @@ impl<T: Send + Sync + 'static> Files<T> {
     /// Fails if a file cannot be read or `make` rejects the contents.
     pub(crate) fn open(
         paths: Vec<PathBuf>,
-        make: impl Fn(&[Content], Option<&T>) -> Result<T, TlsError> + Send + Sync + 'static,
+        make: impl Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, TlsError> {
         let contents = read(&paths)?;
-        let made = ArcSwap::from_pointee(make(&contents, None)?);
-        let seen = Mutex::new(Seen { at: Instant::now(), hash: hash(&contents), problem: None });
-        Ok(Arc::new(Self { paths, make: Box::new(make), made, seen, looking: Mutex::default() }))
+        let value = ArcSwap::from_pointee(make(&contents, None)?);
+        let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: hash(&contents), problem: None });
+        Ok(Arc::new(Self { paths, make: Box::new(make), value, reload_state, reload_lock: Mutex::default() }))
     }
 
     /// Wraps a constant value that is not backed by any file.
-    pub(crate) fn fixed(made: T) -> Arc<Self> {
-        let seen = Mutex::new(Seen { at: Instant::now(), hash: [0; 32], problem: None });
+    pub(crate) fn fixed(value: T) -> Arc<Self> {
+        let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: [0; 32], problem: None });
         let make: Make<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
-        let (made, looking) = (ArcSwap::from_pointee(made), Mutex::default());
-        Arc::new(Self { paths: Vec::new(), make, made, seen, looking })
+        let (value, reload_lock) = (ArcSwap::from_pointee(value), Mutex::default());
+        Arc::new(Self { paths: Vec::new(), make, value, reload_state, reload_lock })
     }
 
     /// Returns the current value, reloading the files first if a check is due.
@@ -74,55 +74,55 @@ impl<T: Send + Sync + 'static> Files<T> {
             let files = Arc::clone(self);
             // The file system may be slow, so use a blocking thread. If the task fails, the previous value is still
             // available.
-            let _ = tokio::task::spawn_blocking(move || files.look()).await;
+            let _ = tokio::task::spawn_blocking(move || files.reload()).await;
         }
-        self.made.load_full()
+        self.value.load_full()
     }
 
     /// Returns the value in use, without checking the files.
-    pub(crate) fn made(&self) -> Arc<T> {
-        self.made.load_full()
+    pub(crate) fn value(&self) -> Arc<T> {
+        self.value.load_full()
     }
 
     /// Returns the error from the last reload, if it failed and the previous value is still in use.
     pub(crate) fn refused(&self) -> Option<TlsError> {
-        self.seen.lock().problem.clone()
+        self.reload_state.lock().problem.clone()
     }
 
     /// Returns `true` if a reload is due, and restarts the interval so that concurrent callers do not wait for that
     /// reload.
     fn is_due(&self) -> bool {
-        let mut seen = self.seen.lock();
-        let is_due = !self.paths.is_empty() && seen.at.elapsed() >= LOOK;
+        let mut reload_state = self.reload_state.lock();
+        let is_due = !self.paths.is_empty() && reload_state.at.elapsed() >= RELOAD_INTERVAL;
         if is_due {
-            seen.at = Instant::now();
+            reload_state.at = Instant::now();
         }
         is_due
     }
 
-    fn look(&self) {
-        let Some(_alone) = self.looking.try_lock() else { return };
-        let before = self.seen.lock().hash;
+    fn reload(&self) {
+        let Some(_guard) = self.reload_lock.try_lock() else { return };
+        let previous = self.reload_state.lock().hash;
         let found = read(&self.paths).and_then(|contents| {
             let hash = hash(&contents);
-            if hash == before {
+            if hash == previous {
                 return Ok(None);
             }
-            Ok(Some((hash, (self.make)(&contents, Some(&**self.made.load()))?)))
+            Ok(Some((hash, (self.make)(&contents, Some(&**self.value.load()))?)))
         });
         let files = || self.paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
-        let mut seen = self.seen.lock();
+        let mut reload_state = self.reload_state.lock();
         match found {
-            Ok(None) => seen.problem = None,
-            Ok(Some((hash, made))) => {
-                self.made.store(Arc::new(made));
-                (seen.hash, seen.problem) = (hash, None);
+            Ok(None) => reload_state.problem = None,
+            Ok(Some((hash, value))) => {
+                self.value.store(Arc::new(value));
+                (reload_state.hash, reload_state.problem) = (hash, None);
                 tracing::info!(files = files(), "changed certificates are in use for new connections");
             }
-            Err(problem) if seen.problem.as_ref() == Some(&problem) => {}
+            Err(problem) if reload_state.problem.as_ref() == Some(&problem) => {}
             Err(problem) => {
                 tracing::error!(%problem, "changed certificates cannot be used: the previous ones stay in use");
-                seen.problem = Some(problem);
+                reload_state.problem = Some(problem);
             }
         }
     }
@@ -153,30 +153,30 @@ impl ReplicaFiles {
     /// # Errors
     /// Fails if the files are damaged or do not match each other.
     pub(crate) fn read(
-        contents: &[Content],
+        contents: &[PemFile],
         name: &ServerName<'static>,
-        before: Option<&[CertificateDer<'static>]>,
+        previous: Option<&[CertificateDer<'static>]>,
     ) -> Result<(CertifiedKey, RootCertStore), TlsError> {
         let [cert, key, ca] = contents else { return Err(TlsError("a replica has three files".to_owned())) };
-        let (identity, roots) = (cert.with_key(key)?, cas(ca)?);
-        may_follow(before, &identity.cert, cert)?;
-        let accepted = vouched(&identity.cert, &roots, UnixTime::now())
+        let (identity, roots) = (cert.with_key(key)?, trusted_cas(ca)?);
+        check_replacement(previous, &identity.cert, cert)?;
+        let accepted = verify_chain(&identity.cert, &roots, UnixTime::now())
             .and_then(|()| verify_server_name(&ParsedCertificate::try_from(&identity.cert[0])?, name));
         if let Err(error) = accepted
-            && words::of_time(&error).is_none()
+            && words::describe_date_error(&error).is_none()
         {
-            let why = words::of_handshake(&error);
+            let why = words::describe_handshake_error(&error);
             return Err(match error {
                 Error::InvalidCertificate(CertificateError::UnknownIssuer) => cert
-                    .bad(format!("{why}. If it has intermediate certificates, add them to the same file")),
-                _ => cert.bad(why),
+                    .error_with_path(format!("{why}. If it has intermediate certificates, add them to the same file")),
+                _ => cert.error_with_path(why),
             });
         }
         // A replica presents the same certificate as a client when it calls the others.
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
-        let verifier = verifier.map_err(|error| ca.bad(error))?;
+        let verifier = verifier.map_err(|error| ca.error_with_path(error))?;
         match verifier.verify_client_cert(&identity.cert[0], &identity.cert[1..], UnixTime::now()) {
-            Err(error) if words::of_time(&error).is_none() => Err(cert.bad(words::of_handshake(&error))),
+            Err(error) if words::describe_date_error(&error).is_none() => Err(cert.error_with_path(words::describe_handshake_error(&error))),
             Ok(_) | Err(_) => Ok((identity, roots)),
         }
     }
@@ -184,11 +184,11 @@ impl ReplicaFiles {
 
 /// Verifies that one of `roots` signed `chain` and that it is valid at the time `at`. The chain begins with the
 /// end-entity certificate.
-pub(crate) fn vouched(chain: &[CertificateDer<'static>], roots: &RootCertStore, at: UnixTime) -> Result<(), Error> {
-    let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+pub(crate) fn verify_chain(chain: &[CertificateDer<'static>], roots: &RootCertStore, at: UnixTime) -> Result<(), Error> {
+    let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let own = ParsedCertificate::try_from(own)?;
     let algorithms = provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&own, roots, between, at, algorithms)
+    verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, at, algorithms)
 }
 
 /// Returns the trusted CAs in a file.
@@ -196,18 +196,18 @@ pub(crate) fn vouched(chain: &[CertificateDer<'static>], roots: &RootCertStore, 
 /// # Errors
 /// Fails if one is unusable, or if the file contains no CA. A common mistake is to supply the server's certificate
 /// instead.
-pub(crate) fn cas(content: &Content) -> Result<RootCertStore, TlsError> {
-    let may_vouch = |der: &CertificateDer<'static>| {
+pub(crate) fn trusted_cas(content: &PemFile) -> Result<RootCertStore, TlsError> {
+    let is_trust_anchor = |der: &CertificateDer<'static>| {
         let mut alone = RootCertStore::empty();
         alone.add_parsable_certificates([der.clone()]);
         // Verify the certificate against itself. A CA fails with another error, and a self-signed certificate passes.
-        let judged = vouched(std::slice::from_ref(der), &alone, UnixTime::now());
-        !matches!(judged, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+        let verified = verify_chain(std::slice::from_ref(der), &alone, UnixTime::now());
+        !matches!(verified, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
     };
-    if content.certificates()?.iter().any(may_vouch) {
+    if content.certificates()?.iter().any(is_trust_anchor) {
         return content.roots();
     }
-    Err(content.bad("it contains a server certificate but no CA certificate: use the certificate of the CA that signed it"))
+    Err(content.error_with_path("it contains a server certificate but no CA certificate: use the certificate of the CA that signed it"))
 }
 
 /// Checks that the certificate chain `new` may replace the one in use. A certificate that is not valid yet is held back
@@ -215,24 +215,24 @@ pub(crate) fn cas(content: &Content) -> Result<RootCertStore, TlsError> {
 ///
 /// # Errors
 /// Fails if the chain in use is currently valid and the new one is not.
-pub(crate) fn may_follow(
-    before: Option<&[CertificateDer<'static>]>,
+pub(crate) fn check_replacement(
+    previous: Option<&[CertificateDer<'static>]>,
     new: &[CertificateDer<'static>],
-    cert: &Content,
+    cert: &PemFile,
 ) -> Result<(), TlsError> {
     // Dates are checked before the issuer, so an empty root store is enough.
-    let late = |chain: &[_]| words::of_time(&vouched(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
-    match late(new) {
-        Some(why) if before.is_some_and(|before| late(before).is_none()) => Err(cert.bad(why)),
+    let date_problem = |chain: &[_]| words::describe_date_error(&verify_chain(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
+    match date_problem(new) {
+        Some(why) if previous.is_some_and(|previous| date_problem(previous).is_none()) => Err(cert.error_with_path(why)),
         _ => Ok(()),
     }
 }
 
-fn read(paths: &[PathBuf]) -> Result<Vec<Content>, TlsError> {
-    paths.iter().map(|path| Content::read(path)).collect()
+fn read(paths: &[PathBuf]) -> Result<Vec<PemFile>, TlsError> {
+    paths.iter().map(|path| PemFile::read(path)).collect()
 }
 
-fn hash(contents: &[Content]) -> [u8; 32] {
+fn hash(contents: &[PemFile]) -> [u8; 32] {
     let mut hash = Sha256::new();
     for content in contents {
         hash.update((content.bytes.len() as u64).to_be_bytes());
@@ -249,16 +249,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_look_begins_after_the_one_before_has_ended() {
+    fn reloads_do_not_overlap() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write("1");
         let ((began, begins), (go, waits)) = (mpsc::channel(), mpsc::channel());
         let (waits, log) = (Mutex::new(waits), Arc::new(Mutex::new(Vec::new())));
-        let made = Arc::clone(&log);
-        let files = Files::open(vec![path.to_path_buf()], move |contents, before: Option<&String>| {
+        let value = Arc::clone(&log);
+        let files = Files::open(vec![path.to_path_buf()], move |contents, previous: Option<&String>| {
             let text = String::from_utf8(contents[0].bytes.clone()).unwrap();
-            made.lock().push((before.cloned(), text.clone()));
+            value.lock().push((previous.cloned(), text.clone()));
             if text == "2" {
                 began.send(()).unwrap();
                 waits.lock().recv().unwrap();
@@ -266,15 +266,15 @@ mod tests {
             Ok(text) }); let files = files.unwrap();
         write("2");
         thread::scope(|scope| {
-            scope.spawn(|| files.look());
+            scope.spawn(|| files.reload());
             begins.recv().unwrap();
             write("3");
-            files.look();
+            files.reload();
             go.send(()).unwrap();
         });
-        files.look();
+        files.reload();
         let log = log.lock();
-        let log: Vec<_> = log.iter().map(|(before, text)| (before.as_deref(), text.as_str())).collect();
+        let log: Vec<_> = log.iter().map(|(previous, text)| (previous.as_deref(), text.as_str())).collect();
         assert_eq!(log, [(None, "1"), (Some("1"), "2"), (Some("2"), "3")]);
     }
 }

@@ -21,12 +21,12 @@ pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) 
         _ if has("CERTIFICATE") => "a certificate",
         _ if has("PUBLIC KEY") => "a public key",
         [other, ..] => *other,
-        [] => return no_pem(&file, bytes, is_key, wanted),
+        [] => return explain_non_pem(&file, bytes, is_key, wanted),
     };
     format!("it has no {wanted}, but {found}")
 }
 
-fn no_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wanted: &str) -> String {
+fn explain_non_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wanted: &str) -> String {
     match bytes {
         _ if bytes.trim_ascii().is_empty() => "it is empty".to_owned(),
         // PKCS#12 is an ASN.1 sequence that begins with version 3.

@@ -33,7 +33,7 @@ pub struct JointTasks(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    added: Mutex<Added>,
+    added: Mutex<Spawned>,
     /// The scheduling state of the task: `IDLE`, `RUNNING` or `WOKEN`.
     state: AtomicU8,
     /// The waker of the runtime task.
@@ -42,19 +42,19 @@ struct Shared {
 
 /// Futures that have been spawned but not yet picked up by the task.
 #[derive(Default)]
-struct Added {
-    futures: Vec<Member>,
+struct Spawned {
+    futures: Vec<JointFuture>,
     /// Whether the runtime task currently exists.
-    runs: bool,
+    has_task: bool,
 }
 
 /// The maximum number of consecutive polling rounds before the task yields to others.
-const AT_ONCE: usize = 32;
+const MAX_ROUNDS_PER_POLL: usize = 32;
 
 /// The task is idle and must be woken.
-const WAITS: u8 = 0;
+const IDLE: u8 = 0;
 /// The task is being polled, and checks for wakeups before it becomes idle.
-const RUNS: u8 = 1;
+const RUNNING: u8 = 1;
 /// The task has been woken and has work to do.
 const WOKEN: u8 = 2;
 
@@ -64,7 +64,7 @@ impl Wake for Shared {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.state.swap(WOKEN, Ordering::AcqRel) == WAITS {
+        if self.state.swap(WOKEN, Ordering::AcqRel) == IDLE {
             self.task.wake();
         }
     }
@@ -72,26 +72,26 @@ impl Wake for Shared {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for JointTasks {
     fn execute(&self, future: F) {
-        let future = Member(Some(Box::pin(future)));
+        let future = JointFuture(Some(Box::pin(future)));
         let mut added = self.0.added.lock();
         added.futures.push(future);
-        let runs = std::mem::replace(&mut added.runs, true);
+        let has_task = std::mem::replace(&mut added.has_task, true);
         drop(added);
-        if runs {
+        if has_task {
             self.0.wake_by_ref();
         } else {
             let waker = Waker::from(Arc::clone(&self.0));
-            tokio::spawn(Turns { shared: Arc::clone(&self.0), waker, futures: FuturesUnordered::new(), ended: false });
+            tokio::spawn(Driver { shared: Arc::clone(&self.0), waker, futures: FuturesUnordered::new(), ended: false });
         }
     }
 }
 
 /// One of the joint futures. It is `None` once the future has moved to its own task.
-struct Member(Option<BoxFuture<'static, ()>>);
+struct JointFuture(Option<BoxFuture<'static, ()>>);
 
 thread_local! {
     /// Whether the future being polled on this thread has asked for its own task.
-    static LEAVES: Cell<bool> = const { Cell::new(false) };
+    static WANTS_OWN_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Moves the calling future to its own runtime task if it is running within [`JointTasks`]. Elsewhere, it only yields
@@ -102,14 +102,14 @@ pub async fn own_task() {
         if std::mem::replace(&mut asked, true) {
             return Poll::Ready(());
         }
-        LEAVES.set(true);
+        WANTS_OWN_TASK.set(true);
         cx.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-impl Future for Member {
+impl Future for JointFuture {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -118,10 +118,10 @@ impl Future for Member {
             return Poll::Pending;
         }
         let Some(future) = &mut self.0 else { return Poll::Ready(()) };
-        LEAVES.set(false);
+        WANTS_OWN_TASK.set(false);
         // A future that panics counts as finished. The panic hook has already reported it.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(Poll::Ready(()));
-        if polled.is_pending() && LEAVES.take() {
+        if polled.is_pending() && WANTS_OWN_TASK.take() {
             self.0.take().map(tokio::spawn);
             return Poll::Ready(());
         }
@@ -130,16 +130,16 @@ impl Future for Member {
 }
 
 /// The runtime task that polls the joint futures.
-struct Turns {
+struct Driver {
     shared: Arc<Shared>,
     /// The waker that is passed to the futures. It wakes `shared`.
     waker: Waker,
-    futures: FuturesUnordered<Member>,
+    futures: FuturesUnordered<JointFuture>,
     /// Whether this task has finished all its futures. A new task may have been spawned since.
     ended: bool,
 }
 
-impl Turns {
+impl Driver {
     /// Polls all runnable futures. Returns `Ready` once no futures are left.
     fn run(&mut self) -> Poll<()> {
         let mut cx = Context::from_waker(&self.waker);
@@ -149,7 +149,7 @@ impl Turns {
             if !added.futures.is_empty() {
                 self.futures.extend(added.futures.drain(..));
             } else if ready!(next).is_none() {
-                added.runs = false;
+                added.has_task = false;
                 self.ended = true;
                 return Poll::Ready(());
             }
@@ -157,18 +157,18 @@ impl Turns {
     }
 }
 
-impl Future for Turns {
+impl Future for Driver {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         self.shared.task.register(cx.waker());
-        for _ in 0..AT_ONCE {
-            self.shared.state.store(RUNS, Ordering::Release);
+        for _ in 0..MAX_ROUNDS_PER_POLL {
+            self.shared.state.store(RUNNING, Ordering::Release);
             if self.run().is_ready() {
                 return Poll::Ready(());
             }
             let state = &self.shared.state;
-            if state.compare_exchange(RUNS, WAITS, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+            if state.compare_exchange(RUNNING, IDLE, Ordering::AcqRel, Ordering::Acquire).is_ok() {
                 return Poll::Pending;
             }
             if !has_budget_remaining() {
@@ -180,7 +180,7 @@ impl Future for Turns {
     }
 }
 
-impl Drop for Turns {
+impl Drop for Driver {
     fn drop(&mut self) {
         if self.ended {
             return;
@@ -188,7 +188,7 @@ impl Drop for Turns {
         // The runtime is shutting down. Drop the futures outside the lock, because dropping one may spawn another.
         let left = {
             let mut added = self.shared.added.lock();
-            added.runs = false;
+            added.has_task = false;
             std::mem::take(&mut added.futures)
         };
         drop(left);
@@ -208,30 +208,30 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     fn runtime(threads: usize) -> Runtime {
         Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap()
     }
 
     /// Receives `count` messages and returns them sorted.
-    async fn hear(heard: &mut mpsc::UnboundedReceiver<usize>, count: usize) -> Vec<usize> {
+    async fn receive(receiver: &mut mpsc::UnboundedReceiver<usize>, count: usize) -> Vec<usize> {
         let mut all = Vec::new();
         for _ in 0..count {
-            all.push(timeout(LONG, heard.recv()).await.expect("a future does not run").expect("all futures are gone"));
+            all.push(timeout(TEST_TIMEOUT, receiver.recv()).await.expect("a future does not run").expect("all futures are gone"));
         }
         all.sort_unstable();
         all
     }
 
     #[test]
-    fn futures_run_whoever_adds_and_wakes_them() {
+    fn runs_futures_spawned_and_woken_from_anywhere() {
         runtime(2).block_on(async {
-            let (tell, mut heard) = mpsc::unbounded_channel();
+            let (sender, mut receiver) = mpsc::unbounded_channel();
             let tasks = JointTasks::default();
             // Each round may begin while the previous round's task is exiting.
             for round in 0..2_000 {
-                let (outer, inner, tell) = (tasks.clone(), tell.clone(), tell.clone());
+                let (outer, inner, sender) = (tasks.clone(), sender.clone(), sender.clone());
                 let (wake, woken) = oneshot::channel();
                 tasks.execute(async move {
                     let last = inner.clone();
@@ -240,21 +240,21 @@ mod tests {
                     inner.send(0).unwrap();
                 });
                 tokio::spawn(async move { wake.send(()).unwrap() });
-                tasks.execute(async move { tell.send(2).unwrap() });
-                assert_eq!(hear(&mut heard, 3).await, [0, 1, 2], "round {round}");
+                tasks.execute(async move { sender.send(2).unwrap() });
+                assert_eq!(receive(&mut receiver, 3).await, [0, 1, 2], "round {round}");
             }
         });
     }
 
     #[test]
-    fn a_panic_ends_no_other_future() {
+    fn panic_does_not_affect_other_futures() {
         runtime(1).block_on(async {
-            let (tell, mut heard) = mpsc::unbounded_channel();
+            let (sender, mut receiver) = mpsc::unbounded_channel();
             let tasks = JointTasks::default();
             let (wake, woken) = oneshot::channel();
             tasks.execute(async move {
                 woken.await.unwrap();
-                tell.send(0).unwrap();
+                sender.send(0).unwrap();
             });
             let (held, dropped) = oneshot::channel::<()>();
             tasks.execute(async move {
@@ -262,47 +262,47 @@ mod tests {
                 yield_now().await;
                 std::panic::resume_unwind(Box::new("planted"));
             });
-            assert!(timeout(LONG, dropped).await.expect("the panicked future is kept").is_err());
+            assert!(timeout(TEST_TIMEOUT, dropped).await.expect("the panicked future is kept").is_err());
             wake.send(()).expect("the other future is gone");
-            assert_eq!(hear(&mut heard, 1).await, [0]);
+            assert_eq!(receive(&mut receiver, 1).await, [0]);
         });
     }
 
     #[test]
-    fn one_with_a_task_of_its_own_holds_up_no_other() {
+    fn future_with_own_task_does_not_block_others() {
         runtime(2).block_on(async {
-            let (tell, mut heard) = mpsc::unbounded_channel();
+            let (sender, mut receiver) = mpsc::unbounded_channel();
             let (wake, woken) = std::sync::mpsc::channel();
             let tasks = JointTasks::default();
-            let long = tell.clone();
+            let long = sender.clone();
             let (begin, begun) = oneshot::channel();
             tasks.execute(async move {
                 own_task().await;
                 begin.send(()).unwrap();
-                woken.recv_timeout(LONG).expect("the other future waits");
+                woken.recv_timeout(TEST_TIMEOUT).expect("the other future waits");
                 long.send(0).unwrap();
             });
             begun.await.unwrap();
             tasks.execute(async move {
                 wake.send(()).unwrap();
-                tell.send(1).unwrap();
+                sender.send(1).unwrap();
             });
-            assert_eq!(hear(&mut heard, 2).await, [0, 1]);
+            assert_eq!(receive(&mut receiver, 2).await, [0, 1]);
             // Outside of `JointTasks`, this has no effect.
             own_task().await;
         });
     }
 
     #[test]
-    fn what_is_ready_beyond_one_turn_is_not_polled_in_vain() {
+    fn does_not_poll_futures_once_the_budget_is_spent() {
         const FUTURES: usize = 2_000;
         runtime(1).block_on(async {
-            let (tell, mut heard) = mpsc::unbounded_channel();
+            let (sender, mut receiver) = mpsc::unbounded_channel();
             let polls = Arc::new(AtomicUsize::new(0));
             let tasks = JointTasks::default();
             let (wake, woken) = watch::channel(false);
             for _ in 0..FUTURES {
-                let (tell, polls, mut woken) = (tell.clone(), Arc::clone(&polls), woken.clone());
+                let (sender, polls, mut woken) = (sender.clone(), Arc::clone(&polls), woken.clone());
                 tasks.execute(async move {
                     let mut wait = pin!(woken.wait_for(|woken| *woken));
                     poll_fn(|cx| {
@@ -310,28 +310,28 @@ mod tests {
                         wait.as_mut().poll(cx).map(drop)
                     })
                     .await;
-                    tell.send(0).unwrap();
+                    sender.send(0).unwrap();
                 });
             }
             wake.send(true).unwrap();
-            hear(&mut heard, FUTURES).await;
+            receive(&mut receiver, FUTURES).await;
             let polls = polls.load(Ordering::Relaxed);
             assert!(polls <= 3 * FUTURES, "{polls} polls of {FUTURES} futures");
         });
     }
 
     #[test]
-    fn futures_that_are_always_ready_leave_others_their_turn() {
+    fn busy_future_does_not_starve_other_tasks() {
         let runtime = runtime(1);
-        let (tell, mut heard) = mpsc::unbounded_channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         runtime.spawn(async move {
             JointTasks::default().execute(std::future::poll_fn(|cx| {
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }));
-            tokio::spawn(async move { tell.send(0).unwrap() });
+            tokio::spawn(async move { sender.send(0).unwrap() });
         });
-        assert_eq!(runtime.block_on(hear(&mut heard, 1)), [0]);
+        assert_eq!(runtime.block_on(receive(&mut receiver, 1)), [0]);
     }
 
     #[test]
@@ -348,10 +348,10 @@ mod tests {
         drop(first);
         assert!(dropped.try_recv() == Err(mpsc::error::TryRecvError::Disconnected));
         // The same executor still works on another runtime.
-        let (tell, mut heard) = mpsc::unbounded_channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         runtime(1).block_on(async {
-            tasks.execute(async move { tell.send(3).unwrap() });
-            assert_eq!(hear(&mut heard, 1).await, [3]);
+            tasks.execute(async move { sender.send(3).unwrap() });
+            assert_eq!(receive(&mut receiver, 1).await, [3]);
         });
     }
 }

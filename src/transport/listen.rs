@@ -29,8 +29,8 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::content::Content;
-use crate::files::{Files, may_follow};
+use crate::content::PemFile;
+use crate::files::{Files, check_replacement};
 use crate::{ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
 /// Limits for accepting connections.
@@ -39,16 +39,16 @@ mod limits {
 
     /// The time allowed for a new connection to complete its TLS handshake. It is generous because many clients connect
     /// at once after a failover.
-    pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
+    pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The maximum number of concurrent handshakes on a port that is served through `incoming`.
-    pub(super) const HANDSHAKES: usize = 1_024;
+    pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 1_024;
     /// The delay after `accept` fails, for example because too many files are open.
-    pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+    pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
     /// How long a plaintext client is given to read why it was rejected.
-    pub(super) const GOODBYE: Duration = Duration::from_secs(1);
+    pub(super) const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
     /// The minimum interval between log messages about rejected connections on one port, since clients retry
     /// repeatedly.
-    pub(super) const TELL_EVERY: Duration = Duration::from_secs(60);
+    pub(super) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 }
 
 /// The number of calls on one connection that may be cancelled before the server has accepted them.
@@ -71,7 +71,7 @@ pub enum Protocol {
 
 /// The TLS configuration of a port: the certificate that it presents and the clients that it accepts.
 #[derive(Debug)]
-struct Side {
+struct ServerTls {
     config: Arc<ServerConfig>,
     /// The port's certificate followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
@@ -91,11 +91,11 @@ pub(crate) struct Trust {
 impl Trust {
     /// Creates the trust for `roots`, replacing `previous`. If a previously trusted CA has been removed, the
     /// connections opened under the old trust are closed.
-    pub(crate) fn after(before: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
-        let withdrawn = match before {
-            Some(before) if before.roots.iter().all(|root| roots.contains(root)) => before.withdrawn.clone(),
-            Some(before) => {
-                before.withdrawn.cancel();
+    pub(crate) fn after(previous: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
+        let withdrawn = match previous {
+            Some(previous) if previous.roots.iter().all(|root| roots.contains(root)) => previous.withdrawn.clone(),
+            Some(previous) => {
+                previous.withdrawn.cancel();
                 CancellationToken::new()
             }
             None => CancellationToken::new(),
@@ -108,11 +108,11 @@ impl Trust {
 /// their state.
 #[derive(Debug, Clone, Default)]
 pub struct Door {
-    tls: Option<Arc<Files<Side>>>,
+    tls: Option<Arc<Files<ServerTls>>>,
     also_plain: bool,
     /// The number of open plaintext connections.
     plain: Arc<AtomicUsize>,
-    told_at: Arc<Mutex<Option<Instant>>>,
+    rejection_logged_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Door {
@@ -122,11 +122,11 @@ impl Door {
     /// Fails if the files cannot be read or do not match each other.
     pub fn with_files(cert: &Path, key: &Path, protocol: Protocol) -> Result<Self, TlsError> {
         let files =
-            Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, before: Option<&Side>| {
+            Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, previous: Option<&ServerTls>| {
                 let identity = contents[0].with_key(&contents[1])?;
-                may_follow(before.map(|before| &before.chain[..]), &identity.cert, &contents[0])?;
+                check_replacement(previous.map(|previous| &previous.chain[..]), &identity.cert, &contents[0])?;
                 // Allow TLS 1.2, because proxies and monitoring tools may not support 1.3.
-                Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
+                Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
             })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
@@ -138,9 +138,9 @@ impl Door {
     /// Fails if the files cannot be read or do not match each other.
     pub fn with_replica_files(files: &ReplicaFiles, protocol: Protocol) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
-            let (identity, _) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
-            Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
+        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+            let (identity, _) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
+            Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
@@ -151,8 +151,8 @@ impl Door {
     /// # Errors
     /// Fails if the text does not contain a certificate with a matching key.
     pub fn with_certificate(name: &Path, text: &str, protocol: Protocol) -> Result<Self, TlsError> {
-        let content = Content::of(name, text);
-        let side = Side::for_everybody(content.with_key(&content)?, &[&TLS13], protocol);
+        let content = PemFile::of(name, text);
+        let side = ServerTls::without_client_auth(content.with_key(&content)?, &[&TLS13], protocol);
         Ok(Self { tls: Some(Files::fixed(side)), ..Self::default() })
     }
 
@@ -162,16 +162,16 @@ impl Door {
     /// Fails if the files cannot be read or do not match each other.
     pub fn for_replicas(files: &ReplicaFiles) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
-            let (identity, roots) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
+        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+            let (identity, roots) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-            let verifier = verifier.map_err(|error| contents[2].bad(error))?;
+            let verifier = verifier.map_err(|error| contents[2].error_with_path(error))?;
             let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_client_cert_verifier(verifier);
             let chain = identity.cert.clone();
-            let config = finish(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
-            let trust = Trust::after(before.and_then(|before| before.trust.as_ref()), contents[2].certificates()?);
-            Ok(Side { config, chain, name: Some(name.clone()), trust: Some(trust) })
+            let config = finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
+            let trust = Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            Ok(ServerTls { config, chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
@@ -224,15 +224,15 @@ impl Door {
         }
         let Some(tls) = &self.tls else { return Ok(self.plain(stream)) };
         let from = stream.peer_addr();
-        let taken = tokio::time::timeout(limits::HANDSHAKE, self.greet(tls, stream)).await;
-        let taken = taken.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
-        if let (Err(why), Ok(from)) = (&taken, from) {
-            self.tell(from, why);
+        let connection = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, self.handshake(tls, stream)).await;
+        let connection = connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
+        if let (Err(why), Ok(from)) = (&connection, from) {
+            self.log_rejection(from, why);
         }
-        taken
+        connection
     }
 
-    async fn greet(&self, tls: &Arc<Files<Side>>, stream: TcpStream) -> io::Result<Connection> {
+    async fn handshake(&self, tls: &Arc<Files<ServerTls>>, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             // A connection that closes without sending anything is a port check.
@@ -247,38 +247,38 @@ impl Door {
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
         let side = tls.current().await;
-        let stream = TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::of_io)?;
+        let stream = TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::explain_io_error)?;
         if let Some(name) = &side.name {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
             let shown = shown.ok_or(rustls::Error::NoCertificatesPresented);
             let verified = shown.and_then(|shown| verify_server_name(&ParsedCertificate::try_from(shown)?, name));
-            verified.map_err(|error| io::Error::other(words::of_handshake(&error)))?;
+            verified.map_err(|error| io::Error::other(words::describe_handshake_error(&error)))?;
         }
         Ok(Connection::secure(TlsStream::Server(stream), side.trust.as_ref()))
     }
 
     fn plain(&self, stream: TcpStream) -> Connection {
         self.plain.fetch_add(1, Ordering::Relaxed);
-        Connection { io: Either::Left(stream), distrusted: None, _counted: Some(Counted(Arc::clone(&self.plain))) }
+        Connection { io: Either::Left(stream), distrusted: None, _counted: Some(ConnectionCountGuard(Arc::clone(&self.plain))) }
     }
 
     /// Logs why a connection was rejected, unless another rejection was logged recently.
-    fn tell(&self, from: std::net::SocketAddr, why: &io::Error) {
+    fn log_rejection(&self, from: std::net::SocketAddr, why: &io::Error) {
         // Port checks end with these errors and are not worth logging.
         if matches!(why.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
             return;
         }
-        let mut told_at = self.told_at.lock();
-        if told_at.is_none_or(|at| at.elapsed() >= limits::TELL_EVERY) {
-            *told_at = Some(Instant::now());
+        let mut rejection_logged_at = self.rejection_logged_at.lock();
+        if rejection_logged_at.is_none_or(|at| at.elapsed() >= limits::REJECTION_LOG_INTERVAL) {
+            *rejection_logged_at = Some(Instant::now());
             tracing::warn!(%from, %why, "a connection was refused; further refusals are not logged for a minute");
         }
     }
 }
 
-impl Side {
+impl ServerTls {
     /// Builds a configuration that presents `identity` and requires no client certificate.
-    fn for_everybody(
+    fn without_client_auth(
         identity: CertifiedKey,
         versions: &[&'static SupportedProtocolVersion],
         protocol: Protocol,
@@ -286,12 +286,12 @@ impl Side {
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
         let builder = builder.expect("the provider knows these versions").with_no_client_auth();
         let chain = identity.cert.clone();
-        let config = finish(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), protocol);
+        let config = finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), protocol);
         Self { config, chain, name: None, trust: None }
     }
 }
 
-fn finish(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
+fn finish_config(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
     config.alpn_protocols = match protocol {
         Protocol::Grpc => vec![b"h2".to_vec()],
         Protocol::Http => vec![b"http/1.1".to_vec()],
@@ -304,7 +304,7 @@ fn finish(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
 
 /// Tells a plaintext client, in its own protocol, that it must use TLS.
 async fn refuse_plain(mut stream: TcpStream) {
-    let said = async {
+    let rejection = async {
         let mut first = [0; 3];
         stream.read_exact(&mut first).await?;
         // The HTTP/2 preface begins with `PRI`, and no HTTP/1 method does.
@@ -315,7 +315,7 @@ async fn refuse_plain(mut stream: TcpStream) {
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // Ignore errors, because the client may not read the response.
-    let _ = tokio::time::timeout(limits::GOODBYE, said).await;
+    let _ = tokio::time::timeout(limits::REJECTION_TIMEOUT, rejection).await;
 }
 
 /// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
@@ -342,16 +342,16 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
                 Ok((stream, _)) => return Some((stream, listener)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                    tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     });
-    let taken = accepted.map(move |stream| {
+    let connection = accepted.map(move |stream| {
         let door = door.clone();
         async move { door.take(stream).await }
     });
-    taken.buffer_unordered(limits::HANDSHAKES)
+    connection.buffer_unordered(limits::CONCURRENT_HANDSHAKES_MAX)
 }
 
 /// A TLS or plaintext connection.
@@ -360,14 +360,14 @@ pub struct Connection {
     io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     /// Completes once the trust under which the peer was verified has been withdrawn.
     distrusted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    _counted: Option<Counted>,
+    _counted: Option<ConnectionCountGuard>,
 }
 
 /// Counts a connection until it is dropped.
 #[derive(Debug)]
-struct Counted(Arc<AtomicUsize>);
+struct ConnectionCountGuard(Arc<AtomicUsize>);
 
-impl Drop for Counted {
+impl Drop for ConnectionCountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -20,8 +20,8 @@ use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use x509_parser::extensions::GeneralName;
 
-use crate::content::Content;
-use crate::files::vouched;
+use crate::content::PemFile;
+use crate::files::verify_chain;
 use crate::{AGENT_NAME, Fingerprint, TlsError, words};
 
 /// The names by which clients on the same host reach a replica.
@@ -78,7 +78,7 @@ pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     validity.apply(&mut params);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let cert = params.self_signed(&key).map_err(failed)?;
+    let cert = params.self_signed(&key).map_err(generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
@@ -91,18 +91,18 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
         return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
-    let (authority, key) = (Content::of(Path::new("ca.pem"), &ca.cert), Content::of(Path::new("ca.key"), &ca.key));
-    let signs = KeyPair::try_from(&key.private_key()?).map_err(|_| {
+    let (authority, key) = (PemFile::of(Path::new("ca.pem"), &ca.cert), PemFile::of(Path::new("ca.key"), &ca.key));
+    let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
-        key.bad(format!("the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format, which `{command}` produces"))
+        key.error_with_path(format!("the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format, which `{command}` produces"))
     })?;
     let issuer =
-        Issuer::from_ca_cert_der(&authority.certificates()?[0], signs).map_err(|error| authority.bad(error))?;
+        Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key).map_err(|error| authority.error_with_path(error))?;
     let ends = describe_all(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
     if ends < SystemTime::now() {
         let ended = humantime::format_rfc3339_seconds(ends);
         return Err(
-            authority.bad(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`"))
+            authority.error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`"))
         );
     }
     let mut names: Vec<String> = hosts.to_vec();
@@ -114,9 +114,9 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let cert = params.signed_by(&key, &issuer).map_err(failed)?;
-    match vouched(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
-        Err(error) if words::of_time(&error).is_none() => {
+    let cert = params.signed_by(&key, &issuer).map_err(generation_error)?;
+    match verify_chain(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
+        Err(error) if words::describe_date_error(&error).is_none() => {
             Err(TlsError("the CA's key does not match its certificate".to_owned()))
         }
         Ok(()) | Err(_) => Ok(Pair { cert: cert.pem(), key: key.serialize_pem() }),
@@ -129,25 +129,25 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
 /// Fails if no randomness is available for the key.
 pub fn agent() -> Result<Pair, TlsError> {
     let key = new_key()?;
-    let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(failed)?;
+    let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
 /// Generates an ECDSA P-256 key, which is fast for both sides and supported by every library.
 fn new_key() -> Result<KeyPair, TlsError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)
 }
 
 /// Returns certificate parameters whose subject is unique to `key`, because two CAs with the same name would be
 /// confused.
 fn params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
-    let mut params = CertificateParams::new(names).map_err(failed)?;
+    let mut params = CertificateParams::new(names).map_err(generation_error)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
     params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex(&digest[..4])));
     Ok(params)
 }
 
-fn failed(error: rcgen::Error) -> TlsError {
+fn generation_error(error: rcgen::Error) -> TlsError {
     TlsError(format!("cannot make a certificate: {error}"))
 }
 
@@ -327,7 +327,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// Creates a test certificate, which is a CA unless its name is `own`. Without a signer, it is self-signed.
-    fn made(name: &str, key: &KeyPair, until: SystemTime, signer: Option<(&str, &KeyPair)>) -> CertificateDer<'static> {
+    fn make_certificate(name: &str, key: &KeyPair, until: SystemTime, signer: Option<(&str, &KeyPair)>) -> CertificateDer<'static> {
         let ca = |name: &str, key: &KeyPair| {
             let mut params = params(&[], name, key).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -338,24 +338,24 @@ mod tests {
             own.is_ca = IsCa::NoCa;
         }
         Validity { from: until - DAY * 400, until }.apply(&mut own);
-        let (signer, signs) = signer.unwrap_or((name, key));
-        own.signed_by(key, &Issuer::new(ca(signer, signs), signs)).unwrap().der().clone()
+        let (signer, signing_key) = signer.unwrap_or((name, key));
+        own.signed_by(key, &Issuer::new(ca(signer, signing_key), signing_key)).unwrap().der().clone()
     }
 
     #[test]
-    fn a_chain_ends_with_the_last_way_to_a_ca_and_not_with_what_nobody_needs() {
+    fn chain_expiry_ignores_certificates_off_the_trust_path() {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now);
         let keys: Vec<KeyPair> = (0..4).map(|_| new_key().unwrap()).collect();
         let [old, root, between, own] = &keys[..] else { unreachable!("there are four") };
         let expired = now - DAY * 10;
-        let old_ca = made("old", old, expired, None);
-        let new_ca = made("root", root, now + DAY * 900, None);
+        let old_ca = make_certificate("old", old, expired, None);
+        let new_ca = make_certificate("root", root, now + DAY * 900, None);
         // The new root, cross-signed by the old one.
-        let crossed = made("root", root, expired, Some(("old", old)));
+        let crossed = make_certificate("root", root, expired, Some(("old", old)));
         let chain = |between_until| {
-            let signed = made("between", between, between_until, Some(("root", root)));
-            vec![made("own", own, now + DAY * 90, Some(("between", between))), signed, crossed.clone()]
+            let signed = make_certificate("between", between, between_until, Some(("root", root)));
+            vec![make_certificate("own", own, now + DAY * 90, Some(("between", between))), signed, crossed.clone()]
         };
         let good = chain(now + DAY * 300);
         let ends = |chain: &[_], cas: &[_]| accepted(chain, cas).unwrap().until;

@@ -30,25 +30,25 @@ pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
     let (mut found, mut rest, mut line) = (Vec::new(), text, 1);
     loop {
         let (begin, end) = (rest.find(BEGIN), rest.find(END));
-        let Some(at) = begin.into_iter().chain(end).min() else { return Ok(found) };
-        line += lines(&rest[..at]);
-        if begin != Some(at) {
+        let Some(offset) = begin.into_iter().chain(end).min() else { return Ok(found) };
+        line += count_newlines(&rest[..offset]);
+        if begin != Some(offset) {
             return Err(format!("line {line}: this END line has no matching BEGIN line"));
         }
-        let section = rest[at + BEGIN.len()..].split_once(DASHES).and_then(|(label, after)| {
+        let section = rest[offset + BEGIN.len()..].split_once(DASHES).and_then(|(label, after)| {
             let (body, after) = after.split_once(DASHES)?;
             let after = after.strip_prefix(&format!("END {label}{DASHES}"))?;
             Some((Section { line, label, body }, after))
         });
         let (section, after) = section.ok_or_else(|| format!("line {line}: this BEGIN line has no matching END line"))?;
-        line += lines(&rest[at..rest.len() - after.len()]);
+        line += count_newlines(&rest[offset..rest.len() - after.len()]);
         rest = after;
         found.push(section);
     }
 }
 
 /// Returns the number of newlines in `text`.
-fn lines(text: &str) -> usize {
+fn count_newlines(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == b'\n').count()
 }
 
@@ -63,10 +63,10 @@ impl Section<'_> {
     /// # Errors
     /// Fails if the section is damaged.
     pub(crate) fn decode<T: PemObject>(&self, label: &str) -> Result<T, String> {
-        let is_strange = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
-        if let Some(at) = self.body.find(is_strange) {
-            let (line, strange) = (self.line + lines(&self.body[..at]), self.body[at..].chars().next());
-            return Err(format!("line {line}: unexpected character {:?}", strange.unwrap_or_default()));
+        let is_invalid = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
+        if let Some(offset) = self.body.find(is_invalid) {
+            let (line, invalid) = (self.line + count_newlines(&self.body[..offset]), self.body[offset..].chars().next());
+            return Err(format!("line {line}: unexpected character {:?}", invalid.unwrap_or_default()));
         }
         let body: String = self.body.split_whitespace().collect();
         let text = format!("{BEGIN}{label}{DASHES}\n{body}\n{END}{label}{DASHES}\n");
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn no_section_is_passed_over() {
+    fn parses_every_section_or_reports_the_line() {
         let one = "-----BEGIN A-----\nYWJj\n-----END A-----";
         assert_eq!(found(""), [""; 0]);
         assert_eq!(found(&format!("{one}\n{one}\n")), ["1 A", "4 A"]);

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
-use crate::content::Content;
+use crate::content::PemFile;
 use crate::make::{self, Pair, Validity};
 use crate::{Connection, Dialer, Door, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
@@ -273,7 +273,7 @@ async fn replicas_take_only_replicas_of_their_cluster() {
     assert!(misnamed.contains("foreign.pem: its certificate is for"), "{misnamed}");
 
     // One that does not look at its own certificate, such as a thief.
-    let content = |name: &str| Content::read(&ours.path(name)).unwrap();
+    let content = |name: &str| PemFile::read(&ours.path(name)).unwrap();
     let identity = content("foreign.pem").with_key(&content("foreign.key")).unwrap();
     let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]).unwrap();
     let config = config.with_root_certificates(content("ca.pem").roots().unwrap());

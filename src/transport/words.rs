@@ -8,9 +8,9 @@ use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, InvalidMessage};
 
 /// Describes a failed handshake as a statement about the peer.
-pub(crate) fn of_handshake(error: &Error) -> String {
+pub(crate) fn describe_handshake_error(error: &Error) -> String {
     match error {
-        Error::InvalidCertificate(wrong) => of_certificate(wrong),
+        Error::InvalidCertificate(problem) => describe_certificate_error(problem),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => "it speaks plain text, not TLS".to_owned(),
         Error::AlertReceived(alert) => {
             format!("it does not accept the certificate or TLS version of this side: {alert:?}")
@@ -22,42 +22,42 @@ pub(crate) fn of_handshake(error: &Error) -> String {
 
 /// Replaces the message of an I/O error that was caused by a TLS failure with a readable one. Other errors are returned
 /// unchanged.
-pub(crate) fn of_io(error: io::Error) -> io::Error {
+pub(crate) fn explain_io_error(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(inner) => io::Error::new(error.kind(), of_handshake(inner)),
+        Some(inner) => io::Error::new(error.kind(), describe_handshake_error(inner)),
         None => error,
     }
 }
 
 /// Describes `error` if it means that a certificate is expired or not valid yet. The message omits the current time, so
 /// it is always the same.
-pub(crate) fn of_time(error: &Error) -> Option<String> {
+pub(crate) fn describe_date_error(error: &Error) -> Option<String> {
     match error {
         Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => {
-            Some(format!("its certificate expired at {}", date(*not_after)))
+            Some(format!("its certificate expired at {}", format_date(*not_after)))
         }
         Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. }) => {
-            Some(format!("its certificate is not valid before {}", date(*not_before)))
+            Some(format!("its certificate is not valid before {}", format_date(*not_before)))
         }
         _ => None,
     }
 }
 
 /// Describes why a certificate was rejected.
-fn of_certificate(wrong: &CertificateError) -> String {
-    match wrong {
+fn describe_certificate_error(problem: &CertificateError) -> String {
+    match problem {
         CertificateError::ExpiredContext { time, not_after } => {
-            format!("its certificate expired at {}, and this host's clock says {}", date(*not_after), date(*time))
+            format!("its certificate expired at {}, and this host's clock says {}", format_date(*not_after), format_date(*time))
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("its certificate begins at {}, and this host's clock says {}", date(*not_before), date(*time))
+            format!("its certificate begins at {}, and this host's clock says {}", format_date(*not_before), format_date(*time))
         }
         // A bad signature comes from a CA that has the name of a trusted one but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "its certificate is not signed by a CA that is trusted here".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<String> = presented.iter().map(|name| bare(name)).collect();
+            let names: Vec<String> = presented.iter().map(|name| plain_name(name)).collect();
             if names.is_empty() {
                 let why = "it has no Subject Alternative Name, and its Common Name does not count";
                 return format!("its certificate is not for {}: {why}", expected.to_str());
@@ -79,13 +79,13 @@ fn of_certificate(wrong: &CertificateError) -> String {
 
 /// Extracts the name from its debug form, such as `r1.example` from `DnsName("r1.example")` or `::1` from
 /// `IpAddress(0::1)`.
-fn bare(name: &str) -> String {
+fn plain_name(name: &str) -> String {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     let name = inner.unwrap_or(name).trim_matches('"');
     name.parse().map_or_else(|_| name.to_owned(), |address: IpAddr| address.to_string())
 }
 
 /// Formats `time` in UTC. The formatter stops at the year 9999, which no certificate exceeds.
-fn date(time: UnixTime) -> String {
+fn format_date(time: UnixTime) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())).to_string()
 }

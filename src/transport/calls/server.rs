@@ -23,7 +23,7 @@ use tonic::Status;
 use super::MESSAGE_BYTES;
 
 /// The overhead in bytes of one response within a message, for its field tag and length.
-const ANSWER_HEADER: usize = 6;
+const RESPONSE_OVERHEAD_BYTES: usize = 6;
 
 /// Handles the calls of one stream.
 pub trait Handler: Send + 'static {
@@ -87,7 +87,7 @@ pub fn serve<H: Handler>(
         requests: Some(requests.boxed()),
         closing: closing.boxed(),
         calls: 0,
-        under_way: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
         waiting: FuturesUnordered::new(),
         ready: Vec::new(),
         failure: None,
@@ -102,7 +102,7 @@ struct OpenStream<H: Handler> {
     closing: BoxFuture<'static, H::Failure>,
     /// The number of calls in `in_flight`.
     calls: usize,
-    under_way: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
     waiting: FuturesUnordered<BoxFuture<'static, H::Answer>>,
     /// The responses that are ready for the next message.
     ready: Vec<H::Answer>,
@@ -115,19 +115,19 @@ impl<H: Handler> OpenStream<H> {
     async fn next(&mut self) -> Option<Result<H::Response, Status>> {
         while self.ready.is_empty() {
             let is_open = self.requests.is_some();
-            if !is_open && self.under_way.is_empty() && self.waiting.is_empty() {
+            if !is_open && self.in_flight.is_empty() && self.waiting.is_empty() {
                 return self.failure.take().map(|failure| Err(self.handler.status(failure)));
             }
             let read = async { self.requests.as_mut()?.next().await };
             tokio::select! {
                 biased;
-                Some(ended) = self.under_way.next() => self.take(ended),
+                Some(ended) = self.in_flight.next() => self.take(ended),
                 Some(answer) = self.waiting.next() => self.ready.push(answer),
                 request = read, if is_open && self.calls < H::UNDER_WAY_MAX => self.start(request),
                 failure = &mut self.closing, if is_open => (self.requests, self.failure) = (None, Some(failure)),
             }
         }
-        let answers = self.gather();
+        let answers = self.take_ready_responses();
         Some(Ok(self.handler.response(answers)))
     }
 
@@ -135,7 +135,7 @@ impl<H: Handler> OpenStream<H> {
         match request.ok_or(None).and_then(|request| self.handler.start(request)) {
             Ok((calls, started)) => {
                 self.calls += calls;
-                self.under_way.extend(started);
+                self.in_flight.extend(started);
             }
             Err(failure) => (self.requests, self.failure) = (None, failure),
         }
@@ -152,16 +152,16 @@ impl<H: Handler> OpenStream<H> {
     }
 
     /// Takes as many ready responses as fit into one message, but at least one.
-    fn gather(&mut self) -> Vec<H::Answer> {
+    fn take_ready_responses(&mut self) -> Vec<H::Answer> {
         let (mut count, mut bytes) = (0, 0);
         loop {
             if let Some(answer) = self.ready.get(count) {
-                bytes += H::size(answer) + ANSWER_HEADER;
+                bytes += H::size(answer) + RESPONSE_OVERHEAD_BYTES;
                 if bytes > MESSAGE_BYTES && count > 0 {
                     break;
                 }
                 count += 1;
-            } else if let Some(Some(ended)) = self.under_way.next().now_or_never() {
+            } else if let Some(Some(ended)) = self.in_flight.next().now_or_never() {
                 self.take(ended);
             } else if let Some(Some(answer)) = self.waiting.next().now_or_never() {
                 self.ready.push(answer);
@@ -217,26 +217,26 @@ mod tests {
     }
 
     /// Returns the messages that `stream` yields without waiting.
-    fn given(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
+    fn ready_messages(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
         let next = || Some(stream.next().now_or_never()??.map_err(|status| status.message().to_owned()));
         std::iter::from_fn(next).collect()
     }
 
     #[test]
-    fn answers_leave_together_as_far_as_they_fit() {
+    fn batches_responses_up_to_the_message_size() {
         let (half, large) = (MESSAGE_BYTES / 2, 2 * MESSAGE_BYTES);
         let calls = [1, half, half, large, 2, 3].map(answered).into();
         let mut stream = serve(Sizes, stream::iter([calls]), pending());
-        assert_eq!(given(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
+        assert_eq!(ready_messages(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
     }
 
     #[test]
-    fn no_message_is_read_while_too_many_calls_are_under_way() {
+    fn stops_reading_while_too_many_calls_are_in_flight() {
         let ((first, one), (_second, two)) = (oneshot::channel(), oneshot::channel());
         let mut stream = serve(Sizes, stream::iter([vec![one, two], vec![answered(3)]]), pending());
-        assert_eq!(given(&mut stream), []);
+        assert_eq!(ready_messages(&mut stream), []);
         first.send(1).unwrap();
-        assert_eq!(given(&mut stream), [Ok(vec![1]), Ok(vec![3])]);
+        assert_eq!(ready_messages(&mut stream), [Ok(vec![1]), Ok(vec![3])]);
     }
 
     #[test]
@@ -245,9 +245,9 @@ mod tests {
             let (answer, call) = oneshot::channel();
             let requests = stream::iter([vec![call]]).chain(stream::iter(more)).chain(stream::pending());
             let mut stream = serve(Sizes, requests, ready("closing"));
-            assert_eq!(given(&mut stream), []);
+            assert_eq!(ready_messages(&mut stream), []);
             answer.send(1).unwrap();
-            assert_eq!(given(&mut stream), [Ok(vec![1]), Err(why.to_owned())]);
+            assert_eq!(ready_messages(&mut stream), [Ok(vec![1]), Err(why.to_owned())]);
         }
     }
 }
