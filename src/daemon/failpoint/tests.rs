@@ -1,11 +1,11 @@
-//! The lists against the code, and the variable that arms failpoints.
+//! Tests that the failpoint lists match the code, and that the environment variables are parsed correctly.
 
 use std::path::{Path, PathBuf};
 
 use super::armed::{Action, is_gate_open, parse};
 use super::places::{AGENT, SERVER};
 
-/// The names in all calls of `hit` and `fails` below `folder`.
+/// Collects the failpoint names from all calls of `hit` and `fails` below `directory`.
 fn names_in(folder: &Path, found: &mut Vec<String>) {
     for item in std::fs::read_dir(folder).unwrap() {
         let path = item.unwrap().path();

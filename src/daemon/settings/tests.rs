@@ -1,4 +1,4 @@
-//! A made-up schema with a key of every form: layers, places, and everything that can be wrong.
+//! Tests of settings layers, origins and errors, using a schema with a key of every type.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The queue's bound, groups, and when a frame goes.
+//! Tests of the queue's limit, the grouping of commands, and the timing of frames.
 
 use remuda_registry::{Command, LogTime};
 
@@ -6,7 +6,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_full_queue_refuses_commands_until_some_have_left_it() {
-    // No task drains it.
+    // No task drains this queue, so it fills up.
     let (sender, mut queue) = mpsc::unbounded_channel();
     let batcher = Batcher::new(sender, RaftMetrics::default());
     let ticks = |count| batcher.propose(None, vec![Request::unmarked(Command::Tick); count], Instant::now());
@@ -46,7 +46,7 @@ fn frame(requests: Vec<Request>) -> Vec<u8> {
 #[test]
 fn what_a_follower_hands_on_and_nobody_here_understands_never_enters_the_log() {
     let mut bytes = frame(vec![Request::unmarked(Command::Tick)]);
-    // The last byte is the command's number: one of a later release.
+    // The last byte is the command's number. Replace it with one from a later release.
     *bytes.last_mut().unwrap() = 0x7f;
     assert_eq!(EncodedRequests::of_frame(&bytes).map(|requests| requests.count()), Some(1));
     assert!(group_frame(&bytes).is_err());

@@ -1,4 +1,4 @@
-//! The table of `decide`, row by row.
+//! Tests of each row in the decision table of `decide`.
 
 use super::*;
 use crate::raft::introduction::Introduction;
@@ -6,7 +6,8 @@ use crate::raft::types::{Identity, StoreId};
 
 const CLUSTER: &str = "build-farm";
 
-/// Replica `number`, which is empty; its store is eleven times its number, its process 100 more than it.
+/// Returns the introduction of the empty replica `number`. Its store id is `number * 11` and its process id is `number
+/// + 100`.
 fn introduction(number: ReplicaId) -> Introduction {
     let identity = Identity { replica: number, store: StoreId(u128::from(number) * 11) };
     let (peer, client) = (format!("p{number}:1"), format!("c{number}:1"));
@@ -14,7 +15,7 @@ fn introduction(number: ReplicaId) -> Introduction {
     Introduction { identity, cluster, empty: true, removed: false, peer, client, process, founds_alone: false }
 }
 
-/// A membership of these numbers with these stores.
+/// Builds a member list from pairs of replica id and store id.
 fn members(stores: &[(ReplicaId, u128)]) -> Vec<(ReplicaId, Member)> {
     stores.iter().map(|(id, store)| (*id, Member { store_id: StoreId(*store), ..Default::default() })).collect()
 }
@@ -23,13 +24,13 @@ fn empty(number: ReplicaId) -> peer::IdentifyResponse {
     introduction(number).answer(String::new(), &[], None)
 }
 
-/// Replica `number` of the cluster, which knows these members.
+/// Returns the `Identify` response of the cluster member `number`, which knows the given members.
 fn member(number: ReplicaId, stores: &[(ReplicaId, u128)]) -> peer::IdentifyResponse {
     let me = Introduction { empty: false, ..introduction(number) };
     me.answer(CLUSTER.to_owned(), &members(stores), None)
 }
 
-/// Replica 2 as the leader of `cluster`, with what it has of the caller.
+/// Returns the `Identify` response of replica 2 as the leader of `cluster`, with the given status for the caller.
 fn leader(cluster: &str, term: u64, is_member: bool, acknowledged: u64) -> peer::IdentifyResponse {
     let standing = peer::Standing { term, is_member, acknowledged };
     peer::IdentifyResponse { cluster_id: cluster.to_owned(), standing: Some(standing), ..member(2, &[(2, 22)]) }
@@ -39,7 +40,7 @@ fn founders(own: Option<ReplicaId>, may_found: bool) -> Founders {
     Founders { endpoints: (1..=3).map(|id| (id, format!("p{id}:1"))).collect(), own, may_found }
 }
 
-/// Answers by the number of the endpoint; replicas without one are silent.
+/// Builds the responses for endpoints 1 to 3. An endpoint without a given response is unreachable.
 fn answers(given: impl IntoIterator<Item = (ReplicaId, peer::IdentifyResponse)>) -> Answers {
     let mut answers: Answers = (1..=3).map(|id| (format!("p{id}:1"), Err("refused".to_owned()))).collect();
     answers.extend(given.into_iter().map(|(at, answer)| (format!("p{at}:1"), Ok(answer))));
@@ -99,10 +100,10 @@ fn a_copy_of_a_folder_is_known_by_its_other_process() {
 #[test]
 fn an_empty_replica_joins_the_cluster_that_has_its_store() {
     let decided = |answers| decide(&introduction(1), None, &founders(Some(1), true), &answers);
-    // Also while others are silent.
+    // The replica joins even while other peers are unreachable.
     assert_eq!(decided(answers([(2, member(2, &[(1, 11), (2, 22)]))])), Decision::Join(1));
     assert_eq!(decided(answers([(2, member(2, &[(1_342, 11), (2, 22)]))])), Decision::Join(1_342));
-    // As from an image of a machine on which a replica was started once.
+    // The disk may come from a machine image on which the replica had been started once.
     let admitted = member(2, &[(1, 11), (2, 22)]).members;
     let leads = |acknowledged| {
         let leader = leader(CLUSTER, 5, true, acknowledged);
@@ -110,7 +111,7 @@ fn an_empty_replica_joins_the_cluster_that_has_its_store() {
     };
     assert_eq!(decided(leads(0)), Decision::Join(1));
     assert!(matches!(decided(leads(7)), Decision::StartAnew(_)), "it would vote without what it has acknowledged");
-    // The membership has it with another store: it has lost its disk.
+    // The membership has a different store id for this replica, so it has lost its disk.
     let lost = decided(answers([(2, member(2, &[(1, 99), (2, 22)])), (3, empty(3))]));
     let (reason, cluster) = waits_for(&lost);
     assert!(reason.contains("cluster add p1:1") && cluster == CLUSTER, "{reason}");
@@ -128,7 +129,7 @@ fn only_the_first_of_three_empty_founders_initializes() {
     let decided =
         |number, own, may_found, answers| decide(&introduction(number), None, &founders(own, may_found), &answers);
     for own in [Some(1), None] {
-        // Without its number it knows itself by its answer.
+        // Without a configured id, the replica recognizes itself by its own response.
         let Decision::Initialize(1, found) = decided(1, own, true, all()) else { panic!("replica 1 is to initialize") };
         let stores: Vec<_> = found.iter().map(|(id, member)| (*id, member.store_id)).collect();
         assert_eq!(stores, [(1, StoreId(11)), (2, StoreId(22)), (3, StoreId(33))]);
@@ -156,17 +157,17 @@ fn nobody_founds_a_cluster_with_replicas_that_another_one_has_replaced() {
         decide(&introduction(1), None, &founders(Some(1), true), &answers)
     };
     assert!(matches!(decided(empty(2)), Decision::Initialize(1, _)));
-    // No address in the settings leads to the cluster that went on without it.
+    // Replica 2 was removed from a cluster that no address in the settings leads to.
     let removed = Introduction { removed: true, ..introduction(2) };
     let beside = decided(removed.answer(String::new(), &[], None));
     let (reason, cluster) = waits_for(&beside);
     assert!(reason.contains("went on without p2:1") && reason.contains("`cluster`") && cluster.is_empty(), "{reason}");
-    // Its own settings do.
+    // Replica 2's own settings do lead to that cluster.
     let waiting = Introduction { cluster: CLUSTER.to_owned(), ..introduction(2) };
     let beside = decided(waiting.answer(String::new(), &[], None));
     let (reason, cluster) = waits_for(&beside);
     assert!(reason.contains("waits to join cluster build-farm") && cluster.is_empty(), "{reason}");
-    // Once it is a member again, its answer does not speak of that any more.
+    // Once the replica is a member again, it stops reporting that it was removed.
     assert!(!removed.answer(CLUSTER.to_owned(), &members(&[(2, 22)]), None).removed);
 }
 

@@ -1,4 +1,4 @@
-//! A disk that does not follow: what waits for the writer is bounded, and goes on when the disk does.
+//! Tests that the writer's queue stays bounded while the disk is stalled, and drains once it recovers.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use super::runtime;
 use super::workload::{Model, Op, entry, submit};
 use crate::raft::log::LogStore;
 
-/// Entries of one append.
+/// The size of the entry in each append, in bytes.
 const ENTRY_BYTES: u64 = 1 << 20;
-/// An append that has not been taken on by then waits for room.
+/// An append that has not been accepted after this long is assumed to be waiting for room.
 const WAITS: Duration = Duration::from_millis(500);
 
 #[test]
@@ -23,7 +23,7 @@ fn appends_wait_for_room_and_nothing_of_them_is_lost() {
             flushed.push(receiver.expect("an append is acknowledged"));
         }
         assert!((30..=34).contains(&flushed.len()), "{} MiB wait for a writer that stands still", flushed.len());
-        // What is no append has its place: a vote cannot be held up by entries that are not needed yet.
+        // Requests other than appends are accepted even when the queue is full.
         submit(&mut store, &Op::Committed(crate::raft::types::log_id(1, 3))).await;
         store.resume_writer();
         for op in &ops[flushed.len()..] {

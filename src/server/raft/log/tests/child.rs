@@ -1,9 +1,9 @@
-//! A child process that writes a script to a log until it has to die, and what its parent finds afterwards.
+//! Runs a scripted workload against a log in a child process, and checks the log after the child has died.
 //!
-//! The parent runs this test binary again with one test chosen, [`child`], and says through the environment what the child
-//! works on. The child notes in a file how many requests it submitted and how many were acknowledged. After its death the
-//! log must stand where the model stands after some number of requests between the two. Then the parent goes on with the
-//! script, as a restarted replica would.
+//! The parent reruns this test binary with only the [`child`] test selected, and passes the workload through the
+//! environment. The child records in a file how many requests it has submitted and how many were acknowledged. After
+//! its death, the log must match the model after some number of requests between those two. The parent then finishes
+//! the script, as a restarted replica would.
 
 use std::fs;
 use std::io::Write;
@@ -17,15 +17,15 @@ use super::workload::{self, Model, Op};
 use super::{identity, open, runtime};
 use crate::raft::log::LogStore;
 
-/// Set for a child only: the folder that it works in.
+/// The environment variable that gives a child process its working directory.
 const FOLDER: &str = "REMUDA_TEST_LOG_FOLDER";
 const SEED: &str = "REMUDA_TEST_LOG_SEED";
 const OPS: &str = "REMUDA_TEST_LOG_OPS";
 
-/// By signal number, as [`ExitStatus`] tells them.
+/// The number of the abort signal, as [`ExitStatus`] reports it.
 pub(super) const SIGABRT: i32 = 6;
 
-/// What the child does. Without its environment it is an empty test.
+/// The entry point of the child process. Without its environment variables, this test does nothing.
 #[test]
 fn child() {
     let Some(folder) = std::env::var_os(FOLDER).map(PathBuf::from) else { return };
@@ -44,7 +44,7 @@ fn child() {
     fs::write(folder.join("finished"), "").unwrap();
 }
 
-/// A child and what it works on.
+/// A child process with its directory and its script.
 pub(super) struct Run {
     pub(super) folder: TempDir,
     pub(super) ops: Vec<Op>,
@@ -52,8 +52,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Starts a child on a new log with a script of `length` requests. `wrap` may set more of its environment, or run it
-    /// inside another command.
+    /// Starts a child on a new log with a script of `length` requests. `wrap` may add environment variables or wrap the
+    /// child in another command.
     pub(super) fn start(seed: u64, length: usize, wrap: impl FnOnce(Command) -> Command) -> Run {
         let folder = tempfile::tempdir().unwrap();
         LogStore::create(&folder.path().join("log"), identity()).unwrap();
@@ -70,7 +70,7 @@ impl Run {
         self.folder.path().join(name)
     }
 
-    /// Submitted and acknowledged requests, as far as the child could note them.
+    /// Returns the numbers of submitted and acknowledged requests that the child has recorded.
     pub(super) fn notes(&self) -> (usize, usize) {
         let text = fs::read_to_string(self.path("notes")).unwrap_or_default();
         let highest = |word: &str| {
@@ -89,16 +89,16 @@ impl Run {
         }
     }
 
-    /// Waits for the child's end.
+    /// Waits for the child to exit.
     pub(super) fn wait(&mut self) -> ExitStatus {
         self.wait_until(|_| false);
         self.process.wait().unwrap()
     }
 
-    /// Ends the child by kill -9.
+    /// Kills the child with `SIGKILL`.
     #[cfg(debug_assertions)]
     pub(super) fn kill(&mut self) {
-        // It may have come to its end by itself.
+        // The child may already have exited.
         let _ = self.process.kill();
     }
 
@@ -115,7 +115,7 @@ impl Run {
                 "{what}: {acknowledged} of {submitted} requests were acknowledged.\nFound {found:?}\nnot {closest:?}"
             )
         });
-        // A replica that comes back goes on from what it finds.
+        // Finish the script from the recovered position, as a restarted replica would.
         runtime().block_on(workload::run(&mut store, &ops[held..], |_| {}));
         drop(store);
         let mut store = open(&self.path("log")).unwrap();
@@ -126,7 +126,7 @@ impl Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        // Only a failed test leaves it running.
+        // The child is still running only if the test has failed.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -1,6 +1,6 @@
-//! openraft's own storage suite on this log, beside a state machine in memory.
+//! Runs openraft's storage test suite against this log, with an in-memory state machine.
 //!
-//! The suite tries what openraft relies on while a replica lives; it knows neither crashes nor damage.
+//! The suite covers what openraft relies on while a replica is running. It does not test crashes or corruption.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

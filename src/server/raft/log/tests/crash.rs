@@ -1,4 +1,5 @@
-//! The process dies at every failpoint of the log, and by kill -9 at any moment: nothing acknowledged is missing.
+//! Tests that no acknowledged write is lost when the process dies at any of the log's failpoints or is killed at an
+//! arbitrary moment.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -8,7 +9,7 @@ use super::child::{Run, SIGABRT};
 use super::workload::Op;
 use crate::failpoint;
 
-/// What the names of the places begin with at which this suite dies.
+/// The name prefix of the failpoints that this suite covers.
 pub(in crate::raft) const PLACES: &str = "log.";
 
 const OPS: usize = 400;
@@ -26,7 +27,7 @@ fn marks(folder: &Path) -> Vec<String> {
     text.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// Dies at the given hit of the place, and checks what is left.
+/// Crashes a child at the given hit of the failpoint `name`, and checks the log that it leaves.
 fn die_at(name: &str, action: &str, hit: u64) {
     let what = format!("{name}={action}*{hit}");
     let mut run = start(hit, &what);
@@ -43,7 +44,8 @@ fn nothing_acknowledged_is_lost_at_any_failpoint() {
     let names: Vec<&str> = failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(PLACES)).collect();
     assert!(names.len() > 10, "the log has its places: {names:?}");
     for name in names {
-        // The first time, and once in full run; seals are synced ten times a second, and a script is short.
+        // Crash at the first hit and at a later one. The seal is synced only ten times a second, so a short script may
+        // not reach a later hit.
         let hits: &[u64] = if name == "log.seal.after_sync" { &[1] } else { &[1, 6] };
         for &hit in hits {
             die_at(name, "abort", hit);
@@ -57,7 +59,7 @@ fn a_failed_write_or_sync_ends_the_process() {
         die_at("log.write", "error", hit);
         die_at("log.sync", "error", hit);
     }
-    // Nobody waits for this one until the journal is to be written over.
+    // This sync runs in the background, so its failure is noticed only when that half of the journal is reused.
     die_at("log.rows.sync", "error", 2);
 }
 
