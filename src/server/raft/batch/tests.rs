@@ -10,7 +10,7 @@ async fn a_full_queue_refuses_commands_until_some_have_left_it() {
     let (sender, mut queue) = mpsc::unbounded_channel();
     let batcher = Batcher::new(sender, RaftMetrics::default());
     let ticks = |count| batcher.propose(None, vec![Request::unmarked(Command::Tick); count], Instant::now());
-    let late = Err(unknown("the deadline passed before the answer came"));
+    let late = Err(unknown("the deadline passed before the result arrived"));
     let full = Err(not_accepted("the leader's queue is full"));
     let mut answers = ticks(QUEUE_COMMANDS_MAX + 1).await;
     assert_eq!(answers.pop().as_ref(), Some(&full));

@@ -161,7 +161,7 @@ fn nobody_founds_a_cluster_with_replicas_that_another_one_has_replaced() {
     let removed = Introduction { removed: true, ..introduction(2) };
     let beside = decided(removed.answer(String::new(), &[], None));
     let (reason, cluster) = waits_for(&beside);
-    assert!(reason.contains("went on without p2:1") && reason.contains("`cluster`") && cluster.is_empty(), "{reason}");
+    assert!(reason.contains("p2:1 was removed from a cluster") && reason.contains("`cluster`") && cluster.is_empty(), "{reason}");
     // Replica 2's own settings do lead to that cluster.
     let waiting = Introduction { cluster: CLUSTER.to_owned(), ..introduction(2) };
     let beside = decided(waiting.answer(String::new(), &[], None));

@@ -84,7 +84,7 @@ impl Run {
     pub(super) fn wait_until(&mut self, condition: impl Fn(&Run) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while self.process.try_wait().unwrap().is_none() && !condition(self) {
-            assert!(Instant::now() < deadline, "the child does not come so far: {:?}", self.notes());
+            assert!(Instant::now() < deadline, "timed out waiting for the child: {:?}", self.notes());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
