@@ -6,8 +6,8 @@ use super::armed::{Action, is_gate_open, parse};
 use super::places::{AGENT, SERVER};
 
 /// Collects the failpoint names from all calls of `hit` and `fails` below `directory`.
-fn names_in(folder: &Path, found: &mut Vec<String>) {
-    for item in std::fs::read_dir(folder).unwrap() {
+fn names_in(directory: &Path, found: &mut Vec<String>) {
+    for item in std::fs::read_dir(directory).unwrap() {
         let path = item.unwrap().path();
         if path.is_dir() {
             names_in(&path, found);
@@ -22,20 +22,20 @@ fn names_in(folder: &Path, found: &mut Vec<String>) {
 }
 
 #[test]
-fn the_lists_name_every_place_once() {
+fn lists_match_the_failpoints_in_the_code() {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-    for (folder, names) in [("server", SERVER), ("agent", AGENT)] {
+    for (directory, names) in [("server", SERVER), ("agent", AGENT)] {
         let mut found = Vec::new();
-        names_in(&PathBuf::from(&package).with_file_name(folder), &mut found);
+        names_in(&PathBuf::from(&package).with_file_name(directory), &mut found);
         found.sort();
-        assert_eq!(found, names, "left: in the code of {folder}; right: its list");
+        assert_eq!(found, names, "left: in the code of {directory}; right: its list");
         assert!(names.is_sorted_by(|a, b| a < b), "sorted and unique");
-        assert!(names.iter().all(|name| name.starts_with("agent.") == (folder == "agent")), "{folder}");
+        assert!(names.iter().all(|name| name.starts_with("agent.") == (directory == "agent")), "{directory}");
     }
 }
 
 #[test]
-fn the_variable_is_read_as_documented() {
+fn parses_the_failpoints_variable() {
     let armed = parse("log.sync=error*3; log.write=sleep(250);agent.stop.after_term=abort").unwrap();
     assert_eq!((armed["log.sync"].action, armed["log.sync"].only), (Action::Error, Some(3)));
     assert_eq!((armed["log.write"].action, armed["log.write"].only), (Action::Sleep(250), None));
@@ -48,12 +48,12 @@ fn the_variable_is_read_as_documented() {
 }
 
 #[test]
-fn a_gate_is_one_for_all_places_or_one_for_each() {
+fn gate_file_opens_all_failpoints_and_gate_directory_opens_each() {
     let temporary = tempfile::tempdir().unwrap();
-    let folder = temporary.path().join("gates");
-    assert!(!is_gate_open(&folder, "log.sync"));
-    std::fs::create_dir(&folder).unwrap();
-    std::fs::write(folder.join("log.sync"), "").unwrap();
-    assert!(is_gate_open(&folder, "log.sync") && !is_gate_open(&folder, "log.write"));
-    assert!(is_gate_open(&folder.join("log.sync"), "log.write"), "a file");
+    let directory = temporary.path().join("gates");
+    assert!(!is_gate_open(&directory, "log.sync"));
+    std::fs::create_dir(&directory).unwrap();
+    std::fs::write(directory.join("log.sync"), "").unwrap();
+    assert!(is_gate_open(&directory, "log.sync") && !is_gate_open(&directory, "log.write"));
+    assert!(is_gate_open(&directory.join("log.sync"), "log.write"), "a file");
 }

@@ -41,14 +41,14 @@ fn read(text: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> Res
     SCHEMA.read(&Sources { file: Some(file), environment, flags })
 }
 
-fn reported(result: Result<Settings, ConfigError>) -> Vec<String> {
+fn problem_messages(result: Result<Settings, ConfigError>) -> Vec<String> {
     let Err(ConfigError::Problems(problems)) = result else { panic!("expected problems, got {result:?}") };
     let short = |text: String| text.find("trial.toml").map(|at| text[at..].to_owned()).unwrap_or(text);
     problems.iter().map(|problem| short(problem.to_string())).collect()
 }
 
 #[test]
-fn layers_lie_over_each_other() {
+fn later_layers_override_earlier_ones() {
     let text = "id = 0x0_7\nlist = ['a']\nlabels = { a = 'b' }\n[net]\nopen = true\n[[rows]]\nname = 'ab'\nsize = 3\n";
     let environment = [
         ("TRIAL__ID", "8"),
@@ -63,9 +63,9 @@ fn layers_lie_over_each_other() {
 }
 
 #[test]
-fn everything_wrong_in_the_file_is_told_at_its_line() {
+fn reports_every_file_error_with_its_line() {
     let text = "id = 'x'\nmod = 'fast'\nlist = ['a',\n 1]\nlabels = { a = 'b',\n c = 2 }\n'net.open' = true\n[net]\nopen = 'no'\nhost = 1\n[folder]\n[[rows]]\nsize = 10\nnam = ''\n";
-    let reported = reported(read(text, &[], &[]));
+    let problem_messages = problem_messages(read(text, &[], &[]));
     let mut expected = [
         "trial.toml:1: id: must be a whole number from 1 to 99, not \"x\"",
         "trial.toml:2: mod: is not a setting; did you mean `mode`?",
@@ -79,17 +79,17 @@ fn everything_wrong_in_the_file_is_told_at_its_line() {
         "trial.toml:14: rows[0].nam: is not a setting; did you mean `rows.name`?",
         "trial.toml:12: rows[0].name: must be set. a row's name",
     ];
-    let mut found: Vec<&str> = reported.iter().map(String::as_str).collect();
+    let mut found: Vec<&str> = problem_messages.iter().map(String::as_str).collect();
     expected.sort_unstable();
     found.sort_unstable();
     assert_eq!(found, expected);
 }
 
 #[test]
-fn variables_and_flags_are_told_with_their_names() {
+fn errors_name_their_variable_or_flag() {
     let environment =
         [("TRIAL__MODE", "slow"), ("TRIAL__NONE", "1"), ("TRIAL__ROWS__NAME", "ab"), ("TRIAL__LABELS", "a")];
-    let reported = reported(read("id = 1", &environment, &[("list", "a b c"), ("net", "1")]));
+    let problem_messages = problem_messages(read("id = 1", &environment, &[("list", "a b c"), ("net", "1")]));
     let expected = [
         "TRIAL__MODE: mode: must be one of fast, safe, not \"slow\"",
         "TRIAL__NONE: none: is not a setting",
@@ -98,39 +98,39 @@ fn variables_and_flags_are_told_with_their_names() {
         "flag: list: long",
         "flag: net: is not a setting",
     ];
-    assert_eq!(reported, expected);
+    assert_eq!(problem_messages, expected);
 }
 
 #[test]
-fn a_variable_that_is_not_text_is_refused() {
+fn rejects_non_utf8_variable() {
     use std::os::unix::ffi::OsStringExt;
     let environment = vec![("TRIAL__FOLDER".into(), OsString::from_vec(vec![b'/', 0xff]))];
     let sources = Sources { environment, flags: vec![("id".into(), "1".into())], file: None };
-    assert_eq!(reported(SCHEMA.read(&sources)), ["TRIAL__FOLDER: folder: must be UTF-8"]);
+    assert_eq!(problem_messages(SCHEMA.read(&sources)), ["TRIAL__FOLDER: folder: must be UTF-8"]);
 }
 
 #[test]
-fn a_wrong_value_is_told_even_where_a_flag_replaces_it() {
-    assert_eq!(reported(read("id = 0", &[], &[("id", "1")])).len(), 1);
+fn reports_invalid_value_even_if_overridden() {
+    assert_eq!(problem_messages(read("id = 0", &[], &[("id", "1")])).len(), 1);
 }
 
 #[test]
-fn what_must_be_set_is_missed_in_the_file_or_everywhere() {
-    assert_eq!(reported(read("", &[], &[])), ["trial.toml: id: must be set. who it is"]);
-    assert_eq!(reported(SCHEMA.read(&Sources::default())), ["settings: id: must be set. who it is"]);
+fn reports_missing_required_setting() {
+    assert_eq!(problem_messages(read("", &[], &[])), ["trial.toml: id: must be set. who it is"]);
+    assert_eq!(problem_messages(SCHEMA.read(&Sources::default())), ["settings: id: must be set. who it is"]);
 }
 
 #[test]
-fn broken_text_names_its_lines_and_a_file_that_is_not_there_its_path() {
-    let reported = reported(read("id = 1\n= 2\n", &[], &[]));
-    assert!(reported[0].starts_with("trial.toml:2: TOML: "), "{reported:?}");
+fn reports_syntax_errors_and_missing_files() {
+    let problem_messages = problem_messages(read("id = 1\n= 2\n", &[], &[]));
+    assert!(problem_messages[0].starts_with("trial.toml:2: TOML: "), "{problem_messages:?}");
     let sources = Sources { file: Some("/nowhere/trial.toml".into()), ..Sources::default() };
     let error = SCHEMA.read(&sources).unwrap_err();
     assert!(matches!(&error, ConfigError::Unreadable { .. }) && error.to_string().contains("/nowhere/trial.toml"));
 }
 
 #[test]
-fn findings_of_rules_stand_where_their_keys_do() {
+fn validation_errors_point_to_the_origin_of_their_key() {
     let settings = read("id = 1\n[[rows]]\nname = 'ab'\n[[rows]]\nname = 'cd'\n", &[], &[("mode", "fast")]).unwrap();
     let found = ["id", "mode", "rows[1].name", "rows[1].size", "net.open"].map(|key| (key, "!".to_owned()));
     let Err(ConfigError::Problems(problems)) = settings.judge(found) else { panic!("they are problems") };
@@ -141,7 +141,7 @@ fn findings_of_rules_stand_where_their_keys_do() {
 }
 
 #[test]
-fn a_path_may_begin_with_the_home_folder() {
+fn expands_tilde_in_paths() {
     let home = std::env::home_dir().unwrap();
     for settings in
         [read("id = 1\nfolder = '~/x'", &[], &[]), read("id = 1", &[("TRIAL__FOLDER", "~/x")], &[("id", "1")])]
@@ -149,8 +149,8 @@ fn a_path_may_begin_with_the_home_folder() {
         let table = settings.unwrap().build::<Table>().unwrap();
         assert_eq!(table["folder"].as_str(), home.join("x").to_str());
     }
-    let reported = reported(read("id = 1\nfolder = '~other/x'", &[], &[]));
-    assert!(reported[0].starts_with("trial.toml:2: folder: begins with ~"), "{reported:?}");
+    let problem_messages = problem_messages(read("id = 1\nfolder = '~other/x'", &[], &[]));
+    assert!(problem_messages[0].starts_with("trial.toml:2: folder: begins with ~"), "{problem_messages:?}");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn quotes_around_variables_and_flags_are_dropped() {
         net = { address = "127.0.0.1:1", open = true }"#;
     assert_eq!(settings.build::<Table>().unwrap(), expected.parse::<Table>().unwrap());
     for stray in ["\"/srv", "\"/srv\" # data", "\"'/srv'\""] {
-        let reported = reported(read("id = 1", &[("TRIAL__FOLDER", stray)], &[]));
-        assert!(reported[0].starts_with("TRIAL__FOLDER: folder: has a stray quote"), "{reported:?}");
+        let problem_messages = problem_messages(read("id = 1", &[("TRIAL__FOLDER", stray)], &[]));
+        assert!(problem_messages[0].starts_with("TRIAL__FOLDER: folder: has a stray quote"), "{problem_messages:?}");
     }
 }

@@ -5,7 +5,7 @@ use remuda_registry::{Command, LogTime};
 use super::*;
 
 #[tokio::test]
-async fn a_full_queue_refuses_commands_until_some_have_left_it() {
+async fn full_queue_rejects_commands_until_drained() {
     // No task drains this queue, so it fills up.
     let (sender, mut queue) = mpsc::unbounded_channel();
     let batcher = Batcher::new(sender, RaftMetrics::default());
@@ -21,7 +21,7 @@ async fn a_full_queue_refuses_commands_until_some_have_left_it() {
 }
 
 #[test]
-fn a_frame_is_bounded_in_commands_and_in_bytes_and_holds_at_least_one() {
+fn frames_respect_command_and_byte_limits() {
     let frames = |sizes: Vec<(usize, usize)>| {
         let mut gathered = VecDeque::from(sizes);
         let mut frames = Vec::new();
@@ -44,7 +44,7 @@ fn frame(requests: Vec<Request>) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_follower_hands_on_and_nobody_here_understands_never_enters_the_log() {
+fn rejects_forwarded_frame_with_unknown_command() {
     let mut bytes = frame(vec![Request::unmarked(Command::Tick)]);
     // The last byte is the command's number. Replace it with one from a later release.
     *bytes.last_mut().unwrap() = 0x7f;
@@ -53,7 +53,7 @@ fn what_a_follower_hands_on_and_nobody_here_understands_never_enters_the_log() {
 }
 
 #[test]
-fn groups_hold_all_commands_in_their_order_and_a_large_one_goes_alone() {
+fn grouping_keeps_order_and_isolates_large_commands() {
     let request = |bytes: usize| {
         let (pool, actor) = ("p".into(), "a".repeat(bytes).as_str().into());
         Request::unmarked(Command::DeletePool { pool, etag: None, actor })
@@ -78,7 +78,7 @@ fn groups_hold_all_commands_in_their_order_and_a_large_one_goes_alone() {
 }
 
 #[test]
-fn what_a_follower_hands_on_is_grouped_as_if_it_was_proposed_here() {
+fn forwarded_frames_are_grouped_like_local_proposals() {
     for count in [0, 1, GROUP_COMMANDS_MAX, GROUP_COMMANDS_MAX + 1] {
         let requests = vec![Request::unmarked(Command::Tick); count];
         let here = group(&requests);
@@ -87,19 +87,19 @@ fn what_a_follower_hands_on_is_grouped_as_if_it_was_proposed_here() {
 }
 
 #[test]
-fn a_frame_waits_until_it_has_as_much_as_is_under_way_or_that_has_ended() {
+fn frame_waits_until_it_matches_the_commands_in_flight() {
     let pipeline = Arc::new(Pipeline::default());
     let try_acquire_slot = |commands| Pipeline::try_acquire_slot(&pipeline, commands);
     let first = try_acquire_slot(1).expect("nothing is under way");
     let second = try_acquire_slot(1).expect("a second caller does not wait");
-    assert_eq!(try_acquire_slot(1).err(), Some(WaitReason::Commands));
+    assert_eq!(try_acquire_slot(1).err(), Some(WaitReason::TooFewCommands));
     let third = try_acquire_slot(2).expect("as many as are under way");
-    assert_eq!(try_acquire_slot(3).err(), Some(WaitReason::Commands));
+    assert_eq!(try_acquire_slot(3).err(), Some(WaitReason::TooFewCommands));
     drop((first, second));
     let fourth = try_acquire_slot(2).expect("the first have ended");
     let full = try_acquire_slot(FRAME_COMMANDS_MAX).expect("it cannot hold more");
     let last = try_acquire_slot(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
-    assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(WaitReason::FrameSlot));
+    assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(WaitReason::NoFreeSlot));
     drop((third, fourth, full, last));
     assert!(try_acquire_slot(1).is_ok());
 }

@@ -47,7 +47,7 @@ fn answers(given: impl IntoIterator<Item = (ReplicaId, peer::IdentifyResponse)>)
     answers
 }
 
-fn waits_for(decision: &Decision) -> (&str, &str) {
+fn wait_reason(decision: &Decision) -> (&str, &str) {
     match decision {
         Decision::Wait { reason, cluster } => (reason, cluster),
         other => panic!("it must wait, not {other:?}"),
@@ -55,7 +55,7 @@ fn waits_for(decision: &Decision) -> (&str, &str) {
 }
 
 #[test]
-fn a_replica_with_data_goes_on_unless_the_leader_of_its_cluster_objects() {
+fn replica_with_data_continues_unless_its_leader_objects() {
     let memory = Memory { cluster: CLUSTER.to_owned(), term: 5, last_log: 900 };
     let of_none = Memory { cluster: String::new(), ..memory.clone() };
     let rows = [
@@ -86,7 +86,7 @@ fn a_replica_with_data_goes_on_unless_the_leader_of_its_cluster_objects() {
 }
 
 #[test]
-fn a_copy_of_a_folder_is_known_by_its_other_process() {
+fn detects_another_process_with_a_copy_of_the_data() {
     let memory = Memory { cluster: CLUSTER.to_owned(), term: 5, last_log: 900 };
     let original = peer::IdentifyResponse { process: 7, ..member(1, &[(1, 11), (2, 22)]) };
     let itself = peer::IdentifyResponse { process: 101, ..original.clone() };
@@ -113,13 +113,13 @@ fn an_empty_replica_joins_the_cluster_that_has_its_store() {
     assert!(matches!(decided(leads(7)), Decision::StartAnew(_)), "it would vote without what it has acknowledged");
     // The membership has a different store id for this replica, so it has lost its disk.
     let lost = decided(answers([(2, member(2, &[(1, 99), (2, 22)])), (3, empty(3))]));
-    let (reason, cluster) = waits_for(&lost);
+    let (reason, cluster) = wait_reason(&lost);
     assert!(reason.contains("cluster add p1:1") && cluster == CLUSTER, "{reason}");
     let starting = peer::IdentifyResponse { empty: false, ..empty(2) };
-    assert_eq!(waits_for(&decided(answers([(2, starting)]))).1, "", "it does not know its cluster yet");
+    assert_eq!(wait_reason(&decided(answers([(2, starting)]))).1, "", "it does not know its cluster yet");
     let other = peer::IdentifyResponse { cluster_id: "other".to_owned(), ..member(3, &[(3, 33)]) };
     let torn = decided(answers([(2, member(2, &[(2, 22)])), (3, other)]));
-    let (reason, cluster) = waits_for(&torn);
+    let (reason, cluster) = wait_reason(&torn);
     assert!(reason.contains("build-farm, other") && cluster.is_empty(), "{reason}");
 }
 
@@ -146,12 +146,12 @@ fn only_the_first_of_three_empty_founders_initializes() {
         ),
         ("one is listed twice", decided(1, Some(1), true, answers([(2, empty(1_002)), (3, empty(1_002))])), "twice"),
     ] {
-        assert!(waits_for(&decision).0.contains(reason), "{name}: {decision:?}");
+        assert!(wait_reason(&decision).0.contains(reason), "{name}: {decision:?}");
     }
 }
 
 #[test]
-fn nobody_founds_a_cluster_with_replicas_that_another_one_has_replaced() {
+fn does_not_found_a_cluster_with_removed_replicas() {
     let decided = |second| {
         let answers = answers([(1, empty(1)), (2, second), (3, empty(3))]);
         decide(&introduction(1), None, &founders(Some(1), true), &answers)
@@ -159,20 +159,20 @@ fn nobody_founds_a_cluster_with_replicas_that_another_one_has_replaced() {
     assert!(matches!(decided(empty(2)), Decision::Initialize(1, _)));
     // Replica 2 was removed from a cluster that no address in the settings leads to.
     let removed = Introduction { removed: true, ..introduction(2) };
-    let beside = decided(removed.answer(String::new(), &[], None));
-    let (reason, cluster) = waits_for(&beside);
+    let decision = decided(removed.answer(String::new(), &[], None));
+    let (reason, cluster) = wait_reason(&decision);
     assert!(reason.contains("p2:1 was removed from a cluster") && reason.contains("`cluster`") && cluster.is_empty(), "{reason}");
     // Replica 2's own settings do lead to that cluster.
     let waiting = Introduction { cluster: CLUSTER.to_owned(), ..introduction(2) };
-    let beside = decided(waiting.answer(String::new(), &[], None));
-    let (reason, cluster) = waits_for(&beside);
+    let decision = decided(waiting.answer(String::new(), &[], None));
+    let (reason, cluster) = wait_reason(&decision);
     assert!(reason.contains("waits to join cluster build-farm") && cluster.is_empty(), "{reason}");
     // Once the replica is a member again, it stops reporting that it was removed.
     assert!(!removed.answer(CLUSTER.to_owned(), &members(&[(2, 22)]), None).removed);
 }
 
 #[test]
-fn a_founder_that_knows_nobody_else_would_found_alone() {
+fn sole_founder_would_create_a_cluster_alone() {
     let alone = |own, may_found| {
         let endpoints = BTreeMap::from([(1, "p1:1".to_owned())]);
         Founders { endpoints, own, may_found }.found_alone(1_342)

@@ -10,16 +10,16 @@ use crate::raft::log::LogStore;
 /// The size of the entry in each append, in bytes.
 const ENTRY_BYTES: u64 = 1 << 20;
 /// An append that has not been accepted after this long is assumed to be waiting for room.
-const WAITS: Duration = Duration::from_millis(500);
+const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 
 #[test]
-fn appends_wait_for_room_and_nothing_of_them_is_lost() {
-    let (_folder, mut store) = new_store();
+fn appends_block_on_a_full_queue_without_losing_entries() {
+    let (_directory, mut store) = new_store();
     runtime().block_on(async {
         store.pause_writer();
         let ops: Vec<Op> = (0..100).map(|index| Op::Append(vec![entry(1, index, ENTRY_BYTES)])).collect();
         let mut flushed = Vec::new();
-        while let Ok(receiver) = tokio::time::timeout(WAITS, submit(&mut store, &ops[flushed.len()])).await {
+        while let Ok(receiver) = tokio::time::timeout(BLOCKED_AFTER, submit(&mut store, &ops[flushed.len()])).await {
             flushed.push(receiver.expect("an append is acknowledged"));
         }
         assert!((30..=34).contains(&flushed.len()), "{} MiB wait for a writer that stands still", flushed.len());
@@ -39,13 +39,13 @@ fn appends_wait_for_room_and_nothing_of_them_is_lost() {
 }
 
 #[test]
-fn whoever_waits_for_room_is_let_go_when_the_log_closes() {
-    let (_folder, mut store) = new_store();
+fn closing_the_log_wakes_a_blocked_append() {
+    let (_directory, mut store) = new_store();
     runtime().block_on(async {
         store.pause_writer();
         fill(&mut store).await;
         let queue = std::sync::Arc::clone(&store.inner.queue);
-        let waits = tokio::spawn(async move { queue.room().await });
+        let waits = tokio::spawn(async move { queue.wait_for_room().await });
         drop(store);
         tokio::time::timeout(Duration::from_secs(10), waits).await.expect("it is let go").unwrap();
     });
@@ -54,7 +54,7 @@ fn whoever_waits_for_room_is_let_go_when_the_log_closes() {
 async fn fill(store: &mut LogStore) {
     for index in 0.. {
         let op = Op::Append(vec![entry(1, index, ENTRY_BYTES)]);
-        if tokio::time::timeout(WAITS, submit(store, &op)).await.is_err() {
+        if tokio::time::timeout(BLOCKED_AFTER, submit(store, &op)).await.is_err() {
             return;
         }
     }

@@ -18,9 +18,9 @@ use super::{identity, open, runtime};
 use crate::raft::log::LogStore;
 
 /// The environment variable that gives a child process its working directory.
-const FOLDER: &str = "REMUDA_TEST_LOG_FOLDER";
-const SEED: &str = "REMUDA_TEST_LOG_SEED";
-const OPS: &str = "REMUDA_TEST_LOG_OPS";
+const DIRECTORY_VAR: &str = "REMUDA_TEST_LOG_FOLDER";
+const SEED_VAR: &str = "REMUDA_TEST_LOG_SEED";
+const OPS_VAR: &str = "REMUDA_TEST_LOG_OPS";
 
 /// The number of the abort signal, as [`ExitStatus`] reports it.
 pub(super) const SIGABRT: i32 = 6;
@@ -28,9 +28,9 @@ pub(super) const SIGABRT: i32 = 6;
 /// The entry point of the child process. Without its environment variables, this test does nothing.
 #[test]
 fn child() {
-    let Some(folder) = std::env::var_os(FOLDER).map(PathBuf::from) else { return };
+    let Some(folder) = std::env::var_os(DIRECTORY_VAR).map(PathBuf::from) else { return };
     let number = |name| std::env::var(name).unwrap().parse::<usize>().unwrap();
-    let ops = workload::script(number(SEED) as u64, number(OPS));
+    let ops = workload::script(number(SEED_VAR) as u64, number(OPS_VAR));
     let mut store = open(&folder.join("log")).unwrap();
     let mut notes = fs::File::create(folder.join("notes")).unwrap();
     let mut acks = notes.try_clone().unwrap();
@@ -45,25 +45,25 @@ fn child() {
 }
 
 /// A child process with its directory and its script.
-pub(super) struct Run {
+pub(super) struct ChildRun {
     pub(super) folder: TempDir,
     pub(super) ops: Vec<Op>,
     process: Child,
 }
 
-impl Run {
+impl ChildRun {
     /// Starts a child on a new log with a script of `length` requests. `wrap` may add environment variables or wrap the
     /// child in another command.
-    pub(super) fn start(seed: u64, length: usize, wrap: impl FnOnce(Command) -> Command) -> Run {
+    pub(super) fn start(seed: u64, length: usize, wrap: impl FnOnce(Command) -> Command) -> ChildRun {
         let folder = tempfile::tempdir().unwrap();
         LogStore::create(&folder.path().join("log"), identity()).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "raft::log::tests::child::child", "--nocapture"]);
         let mut command = wrap(command);
-        command.env(FOLDER, folder.path()).env(SEED, seed.to_string()).env(OPS, length.to_string());
+        command.env(DIRECTORY_VAR, folder.path()).env(SEED_VAR, seed.to_string()).env(OPS_VAR, length.to_string());
         command.env("REMUDA_FAILPOINT_MARKS", folder.path().join("marks"));
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        Run { folder, ops: workload::script(seed, length), process }
+        ChildRun { folder, ops: workload::script(seed, length), process }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -81,7 +81,7 @@ impl Run {
     }
 
     /// Waits until `condition` holds or the child has ended.
-    pub(super) fn wait_until(&mut self, condition: impl Fn(&Run) -> bool) {
+    pub(super) fn wait_until(&mut self, condition: impl Fn(&ChildRun) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while self.process.try_wait().unwrap().is_none() && !condition(self) {
             assert!(Instant::now() < deadline, "timed out waiting for the child: {:?}", self.notes());
@@ -124,7 +124,7 @@ impl Run {
     }
 }
 
-impl Drop for Run {
+impl Drop for ChildRun {
     fn drop(&mut self) {
         // The child is still running only if the test has failed.
         let _ = self.process.kill();

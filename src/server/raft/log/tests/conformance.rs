@@ -11,16 +11,16 @@ use super::{new_store, runtime};
 use crate::raft::log::LogStore;
 use crate::raft::types::TypeConfig;
 
-struct Fresh;
+struct FreshStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Fresh {
+impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for FreshStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
-        let (folder, store) = new_store();
-        Ok((folder, store, Machine::default()))
+        let (directory, store) = new_store();
+        Ok((directory, store, Machine::default()))
     }
 }
 
 #[test]
-fn openrafts_storage_suite_is_green() {
-    runtime().block_on(Suite::test_all(Fresh)).unwrap();
+fn passes_openraft_storage_suite() {
+    runtime().block_on(Suite::test_all(FreshStoreBuilder)).unwrap();
 }

@@ -5,25 +5,25 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 
-use super::child::{Run, SIGABRT};
+use super::child::{ChildRun, SIGABRT};
 use super::workload::Op;
 use crate::failpoint;
 
 /// The name prefix of the failpoints that this suite covers.
-pub(in crate::raft) const PLACES: &str = "log.";
+pub(in crate::raft) const FAILPOINT_PREFIX: &str = "log.";
 
 const OPS: usize = 400;
 const SIGKILL: i32 = 9;
 
-fn start(seed: u64, failpoints: &str) -> Run {
-    Run::start(seed, OPS, |mut command| {
+fn start(seed: u64, failpoints: &str) -> ChildRun {
+    ChildRun::start(seed, OPS, |mut command| {
         command.env("REMUDA_FAILPOINTS", failpoints);
         command
     })
 }
 
-fn marks(folder: &Path) -> Vec<String> {
-    let text = fs::read_to_string(folder.join("marks")).unwrap_or_default();
+fn marks(directory: &Path) -> Vec<String> {
+    let text = fs::read_to_string(directory.join("marks")).unwrap_or_default();
     text.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
@@ -41,7 +41,7 @@ fn die_at(name: &str, action: &str, hit: u64) {
 
 #[test]
 fn nothing_acknowledged_is_lost_at_any_failpoint() {
-    let names: Vec<&str> = failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(PLACES)).collect();
+    let names: Vec<&str> = failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(FAILPOINT_PREFIX)).collect();
     assert!(names.len() > 10, "the log has its places: {names:?}");
     for name in names {
         // Crash at the first hit and at a later one. The seal is synced only ten times a second, so a short script may

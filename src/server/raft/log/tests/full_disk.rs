@@ -6,7 +6,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-use super::child::{Run, SIGABRT};
+use super::child::{ChildRun, SIGABRT};
 
 /// In blocks of 512 bytes: above RocksDB's own text log, far below what the script writes.
 const LIMIT: u32 = 400;
@@ -22,7 +22,7 @@ fn with_little_room(command: Command) -> Command {
 fn a_full_disk_ends_the_process_and_loses_nothing_acknowledged() {
     for seed in 0..3 {
         let what = format!("full disk, script {seed}");
-        let mut run = Run::start(seed, 3000, with_little_room);
+        let mut run = ChildRun::start(seed, 3000, with_little_room);
         let status = run.wait();
         assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process ends itself, not {status:?}");
         assert!(!run.path("finished").exists(), "{what}");
