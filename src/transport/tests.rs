@@ -1,4 +1,5 @@
-//! Who connects to whom, and what is said where that fails: over real sockets, with certificates of every kind of fault.
+//! Tests of which TLS connections succeed and how failures are reported, over real sockets and with many kinds of
+//! faulty certificates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,12 +23,12 @@ use crate::content::PemFile;
 use crate::make::{self, Pair, Validity};
 use crate::{Connection, Dialer, Door, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
-/// For what a test waits for on a loaded machine.
+/// The timeout for anything that a test waits for. It is long enough for a busy machine.
 const LONG: Duration = Duration::from_secs(20);
-/// A few days before and after now.
+/// The offset used to move a certificate's validity into the past or the future.
 const DAYS: Duration = Duration::from_secs(3 * 86_400);
 
-/// A CA, and what it has signed.
+/// A test CA with a directory for the certificates that it signs.
 struct Authority {
     folder: TempDir,
     ca: Pair,
@@ -117,7 +118,7 @@ fn fails(result: Result<Connection, String>, words: &str) {
     assert!(said.contains(words), "{words:?} is not in {said:?}");
 }
 
-/// Tries again until it is as expected: files are looked at once a second.
+/// Retries `ask` until it returns a value. This is needed because changed files are noticed only once a second.
 async fn soon<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let waiting = async {
         loop {
@@ -149,7 +150,7 @@ async fn a_client_connects_to_whom_its_ca_vouches_for_and_says_what_is_wrong_wit
     );
 }
 
-/// Writes a certificate with these names and purposes as `NAME.pem` and `NAME.key`, as other programs make them.
+/// Writes `NAME.pem` and `NAME.key` with the given names and purpose, as a third-party tool might create them.
 fn other_made(ours: &Authority, name: &str, names: &[&str], purpose: ExtendedKeyUsagePurpose) {
     let signs = KeyPair::from_pem(&ours.ca.key).unwrap();
     let (key, issuer) = (KeyPair::generate().unwrap(), Issuer::from_ca_cert_pem(&ours.ca.cert, signs).unwrap());
@@ -164,7 +165,7 @@ async fn what_other_programs_leave_out_of_certificates_is_named() {
     let ours = Authority::new();
     other_made(&ours, "nameless", &[], ExtendedKeyUsagePurpose::ServerAuth);
     fails(greeted(&ours.trusted(), &serve(ours.door("nameless")).await).await, "it has no Subject Alternative Name");
-    // Many take the one certificate that they have for the CA, too.
+    // Common mistakes are to serve the CA's certificate, or to trust the server's certificate as the CA.
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
     fails(greeted(&ours.trusted(), &serve(ours.door("ca")).await).await, "that of a CA, which may only sign others");
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
@@ -183,7 +184,7 @@ async fn plain_text_and_tls_are_told_apart_in_both_directions() {
     ours.good("r");
     fails(greeted(&ours.trusted(), &serve_http2().await).await, "it speaks plain text, not TLS");
 
-    // HTTP/2 and HTTP/1 hear it in their own protocols, and the port can be told to take them.
+    // HTTP/2 and HTTP/1 clients are rejected in their own protocols, unless the port allows plaintext.
     let uri = serve(ours.door("r")).await;
     let said = ask_plainly(&uri, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
     assert_eq!(said[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS come first");
@@ -218,7 +219,7 @@ async fn a_port_lets_go_of_a_client_that_it_refuses_once_that_was_told() {
     client.shutdown().await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
     assert!(ours.door("r").take(stream).await.is_err());
-    // It blocks the only thread, so that no task can still be telling it.
+    // Read in a blocking way on the only thread, so that no background task can still be writing the response.
     let client = client.into_std().unwrap();
     client.set_nonblocking(false).unwrap();
     client.set_read_timeout(Some(LONG)).unwrap();
@@ -226,7 +227,7 @@ async fn a_port_lets_go_of_a_client_that_it_refuses_once_that_was_told() {
     assert!(said.contains("this port takes TLS only"), "{said}");
 }
 
-/// A server that knows no TLS: it sends its SETTINGS, as the replicas of earlier releases do.
+/// Serves plaintext HTTP/2. The server sends its SETTINGS frame immediately, as replicas of earlier releases do.
 async fn serve_http2() -> Uri {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
@@ -259,20 +260,20 @@ async fn replicas_take_only_replicas_of_their_cluster() {
     assert!(greeted(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri).await.unwrap().is_secure());
     fails(greeted(&ours.trusted(), &uri).await, "CertificateRequired");
 
-    // Of another CA: neither accepts the other. With a CA that both trust it is the server that refuses.
+    // With different CAs, neither side accepts the other. If the client trusts both CAs, the server still rejects it.
     fails(greeted(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "not signed by a CA");
     let both = format!("{}{}", ours.ca.cert, other.ca.cert);
     fs::write(other.path("ca.pem"), both).unwrap();
     fails(greeted(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "it does not accept");
 
-    // Of another cluster under the same CA.
+    // A replica of another cluster is rejected even under the same CA.
     let foreign = ReplicaFiles { name: "replica.other.internal".to_owned(), ..ours.files("foreign") };
     let foreign = Dialer::to_replicas(&foreign, false).unwrap();
     fails(greeted(&foreign, &uri).await, "not for replica.other.internal");
     let misnamed = Dialer::to_replicas(&ours.files("foreign"), false).unwrap_err().to_string();
     assert!(misnamed.contains("foreign.pem: its certificate is for"), "{misnamed}");
 
-    // One that does not look at its own certificate, such as a thief.
+    // The server must also reject a client that skips the check of its own certificate, as an attacker would.
     let content = |name: &str| PemFile::read(&ours.path(name)).unwrap();
     let identity = content("foreign.pem").with_key(&content("foreign.key")).unwrap();
     let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]).unwrap();
@@ -309,7 +310,7 @@ async fn an_agent_is_known_by_its_fingerprint() {
     fails(greeted(&dialer(&other), &uri).await, "another certificate than the one that it announced");
 }
 
-/// Connects again and again for longer than the files are left alone.
+/// Keeps connecting for longer than the reload interval, and asserts that each connection succeeds.
 async fn keeps_connecting(client: &Dialer, uri: &Uri) {
     let until = Instant::now() + Duration::from_millis(1_100);
     while Instant::now() < until {
@@ -327,13 +328,13 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
     ours.good("r");
     let mut before = soon(async || greeted(&client, &uri).await.ok()).await;
 
-    // The key of another certificate, as while the two files are copied.
+    // Install a key that does not match yet, as happens while the two files are being copied.
     ours.good("next");
     fs::copy(ours.path("next.key"), ours.path("r.key")).unwrap();
     keeps_connecting(&client, &uri).await;
     fs::copy(ours.path("next.pem"), ours.path("r.pem")).unwrap();
     keeps_connecting(&client, &uri).await;
-    // One for later.
+    // A certificate that is not valid yet must not replace the current one.
     ours.replica("r", &[], REPLICA_NAME, Validity { from: now + DAYS, until: now + DAYS * 2 });
     keeps_connecting(&client, &uri).await;
     assert_open(&mut before).await;
@@ -360,7 +361,7 @@ async fn a_ca_that_is_taken_back_ends_its_connections_and_one_that_is_added_does
     let uri = serve(door.clone()).await;
     let mut first = greeted(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
 
-    // Both are trusted, and then the server has a certificate of the new one.
+    // First trust both CAs, and then give the server a certificate from the new one.
     let both = format!("{}{}", old.ca.cert, new.ca.cert);
     fs::write(old.path("ca.pem"), &both).unwrap();
     fs::write(new.path("ca.pem"), &both).unwrap();

@@ -1,20 +1,21 @@
-//! Every membership of up to five, with every set of members that are silent or have lost their disks.
+//! Tests membership planning for every cluster of up to five members, with every combination of unresponsive members
+//! and lost disks.
 //!
-//! Changes are carried out as openraft does, on a model of the cluster, until there is none left.
+//! Changes are applied to a model of the cluster, as openraft would apply them, until no more are planned.
 
 use super::*;
 use crate::raft::types::StoreId;
 
-/// More steps than any membership here needs.
+/// An upper bound on the number of changes that any of these clusters needs.
 const STEPS: usize = 20;
 
-/// What may be with a member; the first is the leader, which is well.
+/// The condition of a member. The first member is the leader and is always healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Condition {
     Well,
-    /// It does not answer.
+    /// The member does not respond.
     Silent,
-    /// It does not answer, and an empty replica has its address.
+    /// The member does not respond, and an empty replica has taken its address.
     Lost,
 }
 
@@ -24,7 +25,7 @@ fn member(id: ReplicaId) -> Member {
     Member { peer: format!("p{id}:1"), client: String::new(), store_id: StoreId(id.into()) }
 }
 
-/// A replica with an empty disk at the address of `id`.
+/// Returns a replica with an empty disk at the address of the member `id`.
 fn successor(id: ReplicaId) -> Member {
     Member { store_id: StoreId(u128::from(id) + 1_000), ..member(id) }
 }
@@ -35,7 +36,7 @@ fn progress(id: ReplicaId, is_well: bool) -> Progress {
     Progress { peer, answers: is_well, silent_for, behind: 0, was_in_step: is_well, caught_up: is_well }
 }
 
-/// A cluster on which changes are carried out.
+/// A model of a cluster to which membership changes are applied.
 #[derive(Debug, Clone)]
 struct Model {
     configs: Vec<BTreeSet<ReplicaId>>,
@@ -46,7 +47,7 @@ struct Model {
 }
 
 impl Model {
-    /// The first `voters` members vote, the others learn.
+    /// Creates a cluster in which the first `voters` members are voters and the rest are learners.
     fn new(voters: usize, conditions: &[Condition]) -> Model {
         let ids = || (1..).take(conditions.len());
         let lost = ids().zip(conditions).filter(|(_, condition)| **condition == Condition::Lost);
@@ -67,7 +68,7 @@ impl Model {
         self.configs.last().unwrap()
     }
 
-    /// Whether there can be a leader.
+    /// Returns `true` if the cluster can elect a leader.
     fn has_quorum(&self) -> bool {
         self.configs.iter().all(|voters| spare(voters, &self.progress).is_some())
     }
@@ -76,7 +77,7 @@ impl Model {
         plan(&self.membership(), &self.progress, &self.waiting)
     }
 
-    /// Both entries of a change. A learner catches up at once.
+    /// Applies both entries of `change`. A new learner catches up immediately.
     fn make(&mut self, change: Change) {
         let mut voters = self.voters().clone();
         match change {
@@ -109,7 +110,7 @@ impl Model {
     }
 }
 
-/// Every cluster of up to five members that has a leader.
+/// Returns every cluster of up to five members that has a quorum.
 fn clusters() -> Vec<Model> {
     let mut found = Vec::new();
     for size in 1..=5_u32 {
@@ -140,7 +141,8 @@ fn every_cluster_comes_to_rest_with_its_size_and_without_a_moment_at_risk() {
             assert!(steps < STEPS, "it does not end: {begun:?}\n{cluster:?}");
         }
         assert_eq!(cluster.waiting, [], "each lost member is replaced: {begun:?}\n{cluster:?}");
-        // One learner in step may be left, where another is silent and its vote would only make the number even.
+        // One up-to-date learner may remain if another is unresponsive and promoting it would make the number of voters
+        // even.
         let learners: Vec<_> = cluster.nodes.keys().copied().filter(|id| !cluster.voters().contains(id)).collect();
         let (ready, silent): (Vec<u64>, Vec<u64>) = learners.iter().partition(|id| cluster.progress[*id].is_in_step());
         let rests = ready.is_empty() || (ready.len() == 1 && !silent.is_empty() && cluster.voters().len() % 2 == 1);
@@ -237,14 +239,14 @@ fn only_a_process_at_the_members_own_address_replaces_it() {
     let newcomer = successor(3);
     let replaced = Some(Change::Admit { newcomer: newcomer.clone(), lost: Some(3) });
     assert_eq!(cluster.plan(), replaced);
-    // It has moved, and another machine has its former address.
+    // The member has moved, and another machine has its old address.
     cluster.progress.get_mut(&3).unwrap().peer = "elsewhere:1".to_owned();
     assert_eq!(cluster.plan(), None);
     assert_eq!(
         admission(cluster.voters(), &cluster.progress, newcomer.clone()),
         Change::Admit { newcomer: newcomer.clone(), lost: None }
     );
-    // It may come back within seconds, unless an operator says that it does not.
+    // A member that has been silent only briefly may come back, so only an operator can replace it.
     *cluster.progress.get_mut(&3).unwrap() = Progress { silent_for: Duration::from_secs(3), ..progress(3, false) };
     assert_eq!(cluster.plan(), None);
     assert_eq!(Some(admission(cluster.voters(), &cluster.progress, newcomer)), replaced);

@@ -1,4 +1,5 @@
-//! Three replicas in one process, for tests: real TCP, real folders, and a look at what each published.
+//! A test harness that runs several replicas in one process, over real TCP and with real directories, and records what
+//! each one publishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -22,18 +23,18 @@ use crate::raft::propose::{Committed, Proposed};
 use crate::raft::types::Member;
 use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink, StartError, Timing};
 
-/// Nothing here takes longer on a busy machine.
+/// The timeout for anything that a test waits for. It is long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How far above the first ones the addresses are of a replica that is away.
+/// The port offset of a replica that has moved on its own. Proxies use the same offset.
 pub(super) const AWAY: u16 = 6;
 
-/// What a replica published.
+/// A sink that records what a replica publishes.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     pub(super) published: Mutex<Vec<(Revision, usize)>>,
     pub(super) jumps: Mutex<Vec<Revision>>,
-    /// The next installation of a snapshot takes until the sender is dropped.
+    /// If set, the next snapshot installation blocks until the sender is dropped.
     pub(super) held: Mutex<Option<mpsc::Receiver<()>>>,
 }
 
@@ -44,10 +45,10 @@ impl Sink for Recorder {
 
     fn jumped(&self, revision: Revision) {
         self.jumps.lock().push(revision);
-        // An empty state is opened, not installed.
+        // Revision 0 is the empty state at startup, not an installed snapshot.
         let held = self.held.lock().take_if(|_| revision.0 > 0);
         if let Some(held) = held {
-            // Nothing is sent.
+            // No message is ever sent, so this returns when the sender is dropped.
             let _ = held.recv();
         }
     }
@@ -60,19 +61,19 @@ impl RelaySink for Recorder {
     }
 }
 
-/// As many replicas as run of those that are to be members.
+/// A test cluster, of which any subset of members may be running.
 pub(super) struct Cluster {
     root: PathBuf,
-    /// Members, numbered from 1.
+    /// The number of members. Their ids start at 1.
     pub(super) size: u64,
     first_port: u16,
-    /// All addresses are this much above the first ones.
+    /// An offset that is added to all ports, to simulate moving the whole cluster.
     pub(super) moved_by: u16,
-    /// This replica is elsewhere, and only its own settings say so.
+    /// A replica that has moved to another port, which only its own settings mention.
     pub(super) away: Option<u64>,
-    /// The settings list the others by another name than they advertise.
+    /// Whether the settings list the other replicas under a different host name than they advertise.
     pub(super) listed_by_name: bool,
-    /// What was taken for this cluster alone.
+    /// The temporary directory and ports, if this cluster owns them.
     _own: Option<(TempDir, Ports)>,
     snapshot_threshold: u64,
     /// The timeouts of replicas that are started from now on.
@@ -84,14 +85,14 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Nothing runs yet.
+    /// Creates a cluster of three replicas without starting any.
     pub(super) fn new(snapshot_threshold: u64) -> Cluster {
         let (folder, ports) = (TempDir::new().unwrap(), Ports::take());
         let cluster = Cluster::at(folder.path(), ports.first(), snapshot_threshold);
         Cluster { _own: Some((folder, ports)), ..cluster }
     }
 
-    /// A cluster whose folder and ports the caller keeps.
+    /// Creates a cluster that uses a directory and ports owned by the caller.
     pub(super) fn at(root: &Path, first_port: u16, snapshot_threshold: u64) -> Cluster {
         let (nodes, recorders) = (BTreeMap::new(), BTreeMap::new());
         let (root, moved_by, away) = (root.to_owned(), 0, None);
@@ -111,19 +112,19 @@ impl Cluster {
         }
     }
 
-    /// Three running replicas of a new cluster.
+    /// Starts a new cluster of three replicas.
     pub(super) async fn started(snapshot_threshold: u64) -> Cluster {
         let mut cluster = Cluster::new(snapshot_threshold);
         cluster.start(&[1, 2, 3]).await;
         cluster
     }
 
-    /// The only replica of a new cluster.
+    /// Starts a new cluster with a single replica.
     pub(super) async fn alone() -> Cluster {
         Cluster::alone_with(10_000).await
     }
 
-    /// The same with a snapshot after so many entries.
+    /// Starts a single-replica cluster that takes a snapshot every `snapshot_threshold` entries.
     pub(super) async fn alone_with(snapshot_threshold: u64) -> Cluster {
         let mut cluster = Cluster { size: 1, ..Cluster::new(snapshot_threshold) };
         cluster.start(&[1]).await;
@@ -175,7 +176,7 @@ impl Cluster {
         self.root.join(format!("replica-{id}"))
     }
 
-    /// Begins to start one replica.
+    /// Returns a future that starts the replica `id`.
     pub(super) fn starting(&mut self, id: u64) -> impl Future<Output = Result<Node, StartError>> + use<> {
         let recorder = Arc::new(Recorder::default());
         self.recorders.insert(id, Arc::clone(&recorder));
@@ -183,7 +184,7 @@ impl Cluster {
         crate::start_node(self.settings(id), hooks)
     }
 
-    /// Starts replicas side by side and waits until all run.
+    /// Starts the given replicas concurrently and waits until all of them are running.
     pub(super) async fn start(&mut self, ids: &[u64]) {
         let starts: Vec<_> = ids.iter().map(|id| (*id, tokio::spawn(self.starting(*id)))).collect();
         for (id, start) in starts {
@@ -192,7 +193,7 @@ impl Cluster {
         }
     }
 
-    /// One more replica, which can be started and added: its number and its address.
+    /// Prepares an additional replica that can be started and added. Returns its id and member record.
     pub(super) fn newcomer(&mut self) -> (u64, Member) {
         self.size += 1;
         let id = self.size;
@@ -201,7 +202,7 @@ impl Cluster {
         (id, Member { peer: settings.peer_listen.to_string(), client: settings.client_advertise, store_id })
     }
 
-    /// Starts one more replica and makes it a voter. Its number.
+    /// Starts an additional replica, makes it a voter, and returns its id.
     pub(super) async fn join(&mut self) -> u64 {
         let (id, member) = self.newcomer();
         let starting = tokio::spawn(self.starting(id));
@@ -213,7 +214,8 @@ impl Cluster {
         id
     }
 
-    /// Has the leader do something, and asks again if it refuses: on a busy machine it may not have heard of its followers in time.
+    /// Runs `ask` on the leader, retrying on errors. On a busy machine, the leader may not have heard from its
+    /// followers in time.
     pub(super) async fn by_leader<T, E: Display>(&self, ask: impl AsyncFn(&Raft) -> Result<T, E>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -226,7 +228,7 @@ impl Cluster {
         }
     }
 
-    /// Stops one replica without handing over and waits until its folder is free.
+    /// Stops a replica without transferring leadership, and waits until its files are closed.
     pub(super) async fn kill(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("it runs");
         node.shutdown().await;
@@ -238,7 +240,7 @@ impl Cluster {
         eventually("its log is closed", || LogStore::open(&log, &LogOptions::default()).is_ok()).await;
     }
 
-    /// The leader, once one says so and all running replicas agree.
+    /// Waits until all running replicas agree on one active leader, and returns its id.
     pub(super) async fn leader(&self) -> u64 {
         let mut found = 0;
         eventually("all agree on a leader that leads", || {
@@ -252,7 +254,7 @@ impl Cluster {
         found
     }
 
-    /// A running replica that does not lead.
+    /// Returns the id of a running follower.
     pub(super) async fn follower(&self) -> u64 {
         let leader = self.leader().await;
         *self.nodes.keys().find(|id| **id != leader).expect("more than one runs")
@@ -277,7 +279,7 @@ pub(super) async fn eventually(what: &str, condition: impl FnMut() -> bool) {
     assert!(in_time(condition).await, "not in time: {what}");
 }
 
-/// Whether `condition` comes to hold while patience lasts.
+/// Polls `condition`, and returns `true` if it holds before the test timeout.
 async fn in_time(mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
@@ -289,13 +291,13 @@ async fn in_time(mut condition: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// Proposes one command that every registry accepts or refuses deterministically.
+/// Proposes one command and returns its result.
 pub(super) async fn propose(node: &Node, command: Command) -> Proposed {
     let deadline = Instant::now() + Duration::from_secs(10);
     node.propose(vec![Request::unmarked(command)], deadline).await.remove(0)
 }
 
-/// Proposes until it is committed; for tests that only need entries.
+/// Proposes `command` repeatedly until it is committed. Use this in tests that only need log entries.
 pub(super) async fn commit(node: &Node, command: Command) -> Committed {
     let deadline = Instant::now() + PATIENCE;
     loop {

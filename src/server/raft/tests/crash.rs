@@ -1,9 +1,9 @@
-//! The process dies at every failpoint outside the log, three replicas in it, and starts again on what is left.
+//! Crashes a process with three replicas at every failpoint outside the log, and restarts it on the remaining data.
 //!
-//! A child process (this test binary, which runs [`child`]) bootstraps three replicas, writes, leaves one behind, and
-//! has it caught up by a snapshot; each acknowledged revision goes to a file first. It is killed at one place; then a
-//! second child without failpoints starts on the same folders, must find every acknowledged revision on all replicas
-//! under one digest, and goes through the same script to its end.
+//! A child process (this test binary, running [`child`]) bootstraps three replicas, writes entries, lets one replica
+//! fall behind and has it catch up from a snapshot. It records each acknowledged revision in a file. The child is
+//! killed at one failpoint. A second child without failpoints then starts on the same directories, must find every
+//! acknowledged revision on all replicas with the same digest, and runs the script to its end.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -20,13 +20,13 @@ use super::ports::Ports;
 use crate::failpoint;
 use crate::raft::Node;
 
-/// What the names of places begin with, one list for each of the tests that die there.
+/// The failpoint name prefixes, with one list for each of the crash tests below.
 const BEGIN: &[&str] = &["identity.", "bootstrap."];
 const WRITE: &[&str] = &["propose.", "state.apply."];
 const BUILD: &[&str] = &["state.snapshot."];
 const SEND: &[&str] = &["net."];
 const INSTALL: &[&str] = &["state.install."];
-/// Places at which no test dies, and why.
+/// The failpoints that no test here crashes at, each with the reason.
 const SPARED: &[(&str, &str)] = &[
     ("clock.leap", "it is passed at every tick, between writes: a death there is one by kill -9 at any moment"),
     ("members.joint", "the members do not change in these suites; the cluster tests die there"),
@@ -37,13 +37,14 @@ const SIGABRT: i32 = 6;
 const FOLDER: &str = "REMUDA_TEST_CRASH_FOLDER";
 const PORT: &str = "REMUDA_TEST_CRASH_PORT";
 
-/// Writes `entries` entries, and each acknowledged revision into `file` as soon as it is known.
+/// Writes `entries` entries, and appends each acknowledged revision to `file` immediately.
 async fn write(cluster: &Cluster, entries: usize, file: &Path) {
     let node = cluster.nodes[&cluster.leader().await].clone();
     let mut acknowledged = OpenOptions::new().create(true).append(true).open(file).unwrap();
     for _ in 0..entries {
         let committed = commit(&node, Command::Tick).await;
-        // In one write: a death between a number and the end of its line would join it to the next child's first.
+        // Use a single write. A crash between the number and its newline would join it to the next child's first
+        // number.
         acknowledged.write_all(format!("{}\n", committed.revision).as_bytes()).unwrap();
     }
 }
@@ -53,7 +54,7 @@ fn acknowledged(file: &Path) -> Revision {
     Revision(text.lines().map(|line| line.parse().unwrap()).max().unwrap_or(0))
 }
 
-/// The script. Only a child process runs it.
+/// The scenario that the child process runs. Without its environment variables, this test does nothing.
 #[test]
 #[ignore = "run by the tests of this file, in a process of its own"]
 fn child() {
@@ -80,7 +81,7 @@ fn child() {
     fs::write(folder.join("finished"), "").unwrap();
 }
 
-/// The last index that the log of `node` has given up.
+/// Returns the last index that `node` has purged from its log.
 fn purged(node: &Node) -> u64 {
     node.inner.raft.metrics().borrow_watched().purged.map_or(0, |id| id.index)
 }
@@ -94,7 +95,7 @@ fn run(folder: &Path, port: u16, failpoints: &str) -> ExitStatus {
     process.stdout(Stdio::null()).stderr(said).status().unwrap()
 }
 
-/// The script came to its end; else the child says why not.
+/// Asserts that the child finished its script, and shows its standard error otherwise.
 fn finished(folder: &Path, status: ExitStatus, what: &str) {
     let said = fs::read(folder.join("said")).unwrap();
     let done = status.success() && folder.join("finished").exists();
@@ -142,7 +143,7 @@ fn a_death_while_the_folder_is_made_or_the_cluster_begins_is_repaired() {
 #[test]
 fn nothing_acknowledged_is_lost_by_a_death_around_proposing_and_applying() {
     for name in names(WRITE) {
-        // Rows are written once a second, with those of many entries.
+        // Rows are written only once a second, so their failpoints are hit far less often.
         die_at(name, if name.starts_with("state.apply.") { 4 } else { 40 });
     }
 }

@@ -1,4 +1,4 @@
-//! Founders that would form a second cluster, since no address in their settings leads to the first.
+//! Tests that founders do not create a second cluster when no address in their settings leads to the first one.
 
 use std::sync::Arc;
 

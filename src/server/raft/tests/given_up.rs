@@ -1,4 +1,5 @@
-//! Calls that replicas give up while the one that they ask is busy, as after a pause of its machine.
+//! Tests that the peer port tolerates many calls that were cancelled while it was busy, as after a pause of its
+//! machine.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A leader's requests to a real follower, by hand.
+//! Tests that send handcrafted leader requests to a real follower.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
         assert!(followed >= Some(before), "two of three are a quorum");
     }
     assert_eq!(opened.get(), 1);
-    // Until one is cancelled: an answer may be there before a look at it ends.
+    // Repeat until a heartbeat is actually cancelled, because a response may arrive during the first poll.
     while futures_util::poll!(Box::pin(heartbeats.send(client, &follower, clock, one()))).is_ready() {}
     heartbeats.send(client, &follower, clock, one()).await.unwrap().unwrap().unwrap();
     assert_eq!(opened.get(), 2, "the answer to the cancelled one may still come");
@@ -56,7 +56,7 @@ async fn an_entry_that_was_overwritten_is_never_applied() {
     let caller = leader.parties().caller(target, Some(&member));
     let clock = Arc::clone(leader.clock_handle());
     drop(leader);
-    // From here on only this test speaks to the follower.
+    // Stop the other replicas, so that only this test talks to the follower.
     for id in [1, 2, 3] {
         if id != target {
             cluster.kill(id).await;
@@ -81,7 +81,7 @@ async fn an_entry_that_was_overwritten_is_never_applied() {
     let mut stream = HeartbeatStream::default();
     for request in [
         request(term, vec![blank(term)], None),
-        // The next term has overwritten the entry, and committed its own. Here the old one still stands.
+        // The next term has overwritten this entry and committed its own, but the follower still has the old one.
         request(term, vec![], Some(term + 1)),
         request(term + 1, vec![blank(term + 1)], Some(term + 1)),
     ] {

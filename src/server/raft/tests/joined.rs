@@ -1,4 +1,4 @@
-//! Replicas that joined the cluster after it was formed.
+//! Tests of replicas that join a cluster after it was formed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,12 +17,12 @@ use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
 use crate::raft::{Hooks, MembershipError};
 
-/// Has the leader admit the replica at this endpoint.
+/// Asks the leader to add the replica at `endpoint`.
 async fn add(cluster: &Cluster, endpoint: &str) -> Result<Vec<ReplicaId>, MembershipError> {
     loop {
         let leader = cluster.nodes[&cluster.leader().await].clone();
         match leader.add_replicas(&[endpoint.to_owned()]).await {
-            // On a busy machine it may have to be elected again.
+            // On a busy machine, a new election may be needed first.
             Err(MembershipError::NotLeader) => tokio::time::sleep(Duration::from_millis(50)).await,
             done => return done,
         }
@@ -37,7 +37,7 @@ async fn a_replica_that_is_to_be_added_may_still_be_starting() {
     let endpoint = newcomer.local_addr().unwrap().to_string();
     let adding = tokio::spawn(async move { leader.add_replicas(&[endpoint]).await });
     for _ in 0..2 {
-        // Nobody is there who could answer yet.
+        // Drop the connection without responding, like a replica that has not started yet.
         drop(tokio::time::timeout(PATIENCE, newcomer.accept()).await.expect("it is asked again").unwrap());
     }
     adding.abort();
@@ -48,7 +48,7 @@ async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_o
     let cluster = Cluster::started(10_000).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
-    // So replicas introduce themselves until their folder is open.
+    // A replica introduces itself like this until its data directory is open.
     let (identity, cluster_id) = (Identity { replica: 0, store: StoreId(44) }, String::new());
     let (peer, client) = (endpoint.clone(), String::new());
     let (empty, removed, process, founds_alone) = (false, false, 4, false);
@@ -57,7 +57,7 @@ async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_o
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Door::default(), service, stopping));
     let refused = add(&cluster, &endpoint).await.expect_err("it is still starting");
-    // Commands ask again then.
+    // The error must be `Unreachable`, because commands retry on that one.
     assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
 }
 
@@ -66,7 +66,7 @@ async fn a_replica_that_is_not_where_it_says_is_reached_where_it_was_found() {
     let cluster = Cluster::started(10_000).await;
     let mut settings = cluster.settings(4);
     settings.replica_id = None;
-    // As in settings that were copied from another machine.
+    // Advertise the wrong address, as if the settings had been copied from another machine.
     settings.peer_advertise = cluster.settings(9).peer_advertise;
     let endpoint = settings.peer_listen.to_string();
     let recorder = Arc::new(Recorder::default());
@@ -93,7 +93,7 @@ async fn a_leader_that_joined_while_a_follower_was_down_catches_it_up() {
     let soon = Instant::now() + Duration::from_secs(10);
     assert_eq!(leader.transfer_leader(Some(ReplicaId(joined)), soon).await, Ok(ReplicaId(joined)));
     let written = commit(&cluster.nodes[&joined], Command::Tick).await;
-    // Its own log does not say yet that this leader is a member.
+    // This follower's log does not list the new leader as a member yet.
     cluster.start(&[behind]).await;
     cluster.agree(written.revision).await;
     for (id, node) in &cluster.nodes {

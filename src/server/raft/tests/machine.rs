@@ -1,4 +1,4 @@
-//! The state machine alone: openraft's storage suite over it and our log, restart, snapshot and install.
+//! Tests of the state machine without a cluster, including openraft's storage suite on the real state machine and log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,13 +20,13 @@ use crate::raft::types::{Entry, TypeConfig, log_id};
 
 struct Fresh;
 
-/// Keeps the folder for as long as the stores.
+/// Keeps the temporary data directory alive while the stores use it.
 pub(in crate::raft) struct Guard {
     folder: DataDir,
     _temporary: TempDir,
 }
 
-/// A state machine, what it shares, and its log, in a folder that is kept as long as the guard.
+/// Creates an empty log and state machine in a temporary directory, which is deleted when the guard is dropped.
 pub(in crate::raft) fn fresh() -> (Guard, LogStore, StateMachine, Arc<Shared>) {
     let temporary = TempDir::new().unwrap();
     let folder = DataDir::open(temporary.path(), Some(1)).unwrap();
@@ -69,7 +69,7 @@ async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
 
 #[test]
 fn others_have_their_turn_while_many_entries_are_applied() {
-    /// They take some ten times as long as one turn.
+    /// The number of entries to apply. They take about ten times as long as the yield interval.
     const ENTRIES: u64 = 50_000;
     let (_guard, _log, mut machine, _shared) = fresh();
     let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -143,7 +143,7 @@ async fn no_snapshot_is_begun_on_a_low_disk_unless_it_must() {
 async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
     let (_guard, _log, mut machine, shared) = fresh();
     let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
-    // openraft passes over a request during a build, so nobody else takes note of it.
+    // openraft ignores a request that arrives during a build, so the build itself must clear the flag.
     shared.snapshot_needed.store(true, Ordering::Relaxed);
     builder.build_snapshot().await.unwrap();
     shared.disk_is_low.store(true, Ordering::Relaxed);
@@ -153,7 +153,7 @@ async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
 #[tokio::test]
 async fn a_snapshot_that_fails_leaves_nothing() {
     let (guard, _log, mut machine, _) = fresh();
-    // A file stands where the snapshot's folder is to go.
+    // Block the snapshot's final path with a file.
     let place = Folder::new(guard.folder.state()).snapshot(&log_id(0, 0));
     std::fs::write(&place, "").unwrap();
     let mut builder = machine.get_snapshot_builder().await;

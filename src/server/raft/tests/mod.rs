@@ -1,4 +1,4 @@
-//! Tests of the state machine, and of three replicas that speak over real TCP.
+//! Tests of the state machine, and of clusters of replicas that communicate over real TCP.
 
 mod cluster;
 #[cfg(debug_assertions)]

@@ -1,4 +1,4 @@
-//! Replicas that were started again at other addresses than those that the membership has.
+//! Tests of replicas that restart at different addresses than the membership records.
 
 use remuda_registry::{Command, ReplicaId};
 
@@ -35,7 +35,7 @@ async fn one_that_moved_is_found_though_only_its_own_settings_say_where() {
     let written = commit(&cluster.nodes[&cluster.leader().await], Command::Tick).await;
     cluster.start(&[moved]).await;
     cluster.agree(written.revision).await;
-    // The others find it as well when it leads.
+    // The others must also find the moved replica when it becomes the leader.
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let soon = std::time::Instant::now() + std::time::Duration::from_secs(10);
     assert_eq!(leader.transfer_leader(Some(ReplicaId(moved)), soon).await, Ok(ReplicaId(moved)));

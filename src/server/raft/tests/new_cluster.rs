@@ -1,4 +1,4 @@
-//! A cluster that is gone goes on as a new one, from a backup or from a replica that is left.
+//! Tests of creating a new cluster from a backup or from a surviving replica.
 
 use std::fs;
 use std::path::Path;
@@ -47,7 +47,7 @@ async fn backup(node: &Node) -> Vec<u8> {
     bytes
 }
 
-/// What lies in a data folder.
+/// Returns the sorted names of the entries in `directory`.
 fn names(folder: &Path) -> Vec<String> {
     let names = fs::read_dir(folder).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.collect();
@@ -139,7 +139,7 @@ async fn a_recovery_that_was_killed_before_its_last_steps_has_changed_nothing() 
     let first = first(cluster.settings(1));
     let (place, made) = (first.data_dir.join("replica"), first.data_dir.join("replica.recovering"));
     Survivor::open(&first).await.unwrap().recover(&first).await.unwrap();
-    // As if the old folder had not been set aside yet.
+    // Simulate a recovery that was killed before it moved the old directory aside.
     fs::rename(&place, &made).unwrap();
     fs::rename(first.data_dir.join("replica.before-recover"), &place).unwrap();
     cluster.start(&[1]).await;
@@ -154,7 +154,7 @@ async fn a_restore_that_was_killed_is_repeated_and_never_starts_by_itself() {
     cluster.kill(1).await;
     let first = first(cluster.settings(1));
     let (place, made) = (first.data_dir.join("replica"), first.data_dir.join("replica.restoring"));
-    // An earlier recovery has left this.
+    // Simulate a directory left by an earlier recovery.
     fs::rename(&place, first.data_dir.join("replica.before-recover")).unwrap();
     for complete in [true, false] {
         restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
@@ -198,7 +198,7 @@ async fn nothing_is_made_beside_a_replica_that_runs() {
     elsewhere.data_dir.push("elsewhere");
     let refused = restore(&elsewhere, Archive::open(bytes.as_slice()).unwrap()).await;
     assert!(matches!(refused, Err(NewClusterError::Alive { .. })), "{refused:?}");
-    // For practice: these settings name no other replica.
+    // A practice restore is allowed, because its settings list no other replica.
     elsewhere.listed = [elsewhere.peer.clone()].into();
     restore(&elsewhere, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
     fs::remove_dir_all(&elsewhere.data_dir).unwrap();

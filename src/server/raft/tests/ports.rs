@@ -1,7 +1,7 @@
-//! Ports for tests that run side by side: blocks below the ephemeral range, each locked by a file while it is used.
+//! Allocates ports for tests that run concurrently, in blocks below the ephemeral range that are each protected by a
+//! lock file.
 //!
-//! A port that the kernel hands out freely may be handed out again while a restarted replica is down; one in a locked
-//! block may not.
+//! An ephemeral port could be reassigned while a restarting replica is down, but a port in a locked block cannot.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ const FIRST: u16 = 21_000;
 const BLOCK: u16 = 10;
 const BLOCKS: u16 = 500;
 
-/// A block of ports that is ours until dropped.
+/// A block of ports that is reserved until it is dropped.
 #[derive(Debug)]
 pub(super) struct Ports {
     first: u16,
@@ -20,7 +20,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Takes the first free block in which nothing listens.
+    /// Reserves a free block in which no port is in use.
     pub(super) fn take() -> Ports {
         let folder = std::env::temp_dir().join("remuda-test-ports");
         fs::create_dir_all(&folder).unwrap();
@@ -38,7 +38,7 @@ impl Ports {
         panic!("no free block of ports");
     }
 
-    /// The first port of the block; the nine after it belong to it.
+    /// Returns the first of the block's ten ports.
     pub(super) fn first(&self) -> u16 {
         self.first
     }

@@ -1,4 +1,4 @@
-//! Renewals on a real node.
+//! Tests of lease renewal batching on a real node.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,7 +23,7 @@ async fn waiting_renewals_share_a_command_and_each_caller_gets_its_own_answer() 
         Renewal { worker, epoch: Token(1), secret: SecretHash::default(), ttl: None }
     };
     let calls = join_all(["w-1", "w-2", "w-3"].map(|worker| renewals.renew(vec![renewal(worker)], deadline)));
-    // The calls are polled first, so all of them wait when this begins.
+    // The calls are polled first, so all of them are already waiting when the proposal starts.
     let proposed = async { renewals.propose().await.await };
     let (answers, ()) = futures_util::join!(calls, proposed);
     let answers: Vec<_> = answers.into_iter().map(|answer| answer.unwrap()).collect();

@@ -1,4 +1,4 @@
-//! Three replicas: bootstrap, proposals and reads from anywhere, death and return, leadership handed over.
+//! Tests of a three-replica cluster: bootstrap, proposals and reads on any replica, restarts, and leadership transfer.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -111,7 +111,7 @@ async fn after_a_stop_no_entry_has_to_be_applied_again() {
         commit(node, Command::Tick).await;
     }
     node.shutdown().await;
-    // The database is still open, as at the end of a process.
+    // The database is still open, as it is when a process exits.
     let state = Folder::new(cluster.data_dir(1).join("replica/state"));
     let saved = open_checkpoint(&state.database(state.current().unwrap().unwrap())).unwrap();
     assert_eq!(read_applied(&saved).unwrap().revision(), node.applied().borrow().revision.0);
@@ -169,7 +169,7 @@ async fn leadership_is_not_transferred_to_a_replica_that_has_just_stopped() {
 async fn a_replica_that_is_alone_is_its_own_quorum_for_good() {
     let cluster = Cluster::alone().await;
     let node = cluster.nodes[&cluster.leader().await].clone();
-    // Longer than a leader may go without an acknowledgement.
+    // Wait longer than a leader may go without an acknowledgement.
     eventually("log time passes", || node.clock().now().0 >= 3_000).await;
     assert!(node.clock().has_quorum() && !node.clock().has_lost_quorum());
     let written = propose(&node, Command::Tick).await.unwrap();
@@ -223,7 +223,7 @@ async fn a_replica_that_lost_its_folder_is_not_taken_for_the_member_that_it_was(
     cluster.kill(lost).await;
     std::fs::remove_dir_all(cluster.data_dir(lost)).unwrap();
     let start = tokio::spawn(cluster.starting(lost));
-    // Long enough for many elections, and less than after which it is replaced.
+    // Wait long enough for many elections, but not so long that the lost member is replaced.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!start.is_finished(), "it runs with what it had promised forgotten");
     let leader = cluster.nodes[&cluster.leader().await].clone();
@@ -283,7 +283,7 @@ async fn a_leader_without_a_quorum_keeps_no_write_waiting_and_takes_no_more() {
         tokio::time::timeout(Duration::from_millis(50), &mut taken).await.is_err(),
         "no other replica could commit it"
     );
-    // Frames take all the places that there are, and others wait for one.
+    // Fill all slots for frames in flight, so that further proposals have to wait for one.
     let leader = &leader;
     let one_by_one = (0..100).map(async |number| {
         tokio::time::sleep(Duration::from_millis(2) * number).await;
@@ -312,7 +312,7 @@ async fn log_time_is_never_before_that_of_the_state_though_no_leader_is_known() 
     for id in [1, 2, 3] {
         cluster.kill(id).await;
     }
-    // Alone it has no leader that could send log time.
+    // With only one replica running, there is no leader to send log time.
     cluster.start(&[former]).await;
     let node = &cluster.nodes[&former];
     assert_eq!(node.clock().now(), LogTime(0));
@@ -332,7 +332,7 @@ async fn an_idle_clusters_state_keeps_up_with_log_time() {
     let (begun, now) = (register(), node.clock().now());
     eventually("log time is written without other commands", || register().since(begun).0 >= 5_000).await;
     assert!(register() > now);
-    // The log time of this leader must not be far from that of the next.
+    // The next leader's log time must be close to this leader's.
     drop(node);
     cluster.kill(leader).await;
     let next = cluster.nodes[&cluster.leader().await].clone();
@@ -347,7 +347,8 @@ async fn whether_a_command_was_done_that_the_leader_did_not_answer_is_unknown() 
     let cluster = Cluster::started(10_000).await;
     let leader = &cluster.nodes[&cluster.leader().await];
     let follower = &cluster.nodes[&cluster.follower().await];
-    // The leader no longer takes it for a member, and ends its stream with what would be a refusal of a call.
+    // Remove the follower from the leader's view, so that the leader ends its stream with a status that would mean
+    // rejection for a single call.
     let members = leader.parties().admitted().into_iter();
     let others: BTreeMap<_, _> = members.filter(|(id, _)| *id != follower.replica_id().0).collect();
     let membership = Membership::new(vec![others.keys().copied().collect()], others).unwrap();

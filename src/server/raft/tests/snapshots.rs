@@ -1,4 +1,4 @@
-//! Snapshots between replicas: a follower far behind is caught up by install, and goes on from there.
+//! Tests of snapshot transfers, in which a follower that is far behind installs a snapshot and continues from there.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
@@ -58,7 +58,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_snapshot_is_enough_though_others_are_built_while_it_is_installed() {
-    // A leader that is its only voter stays one.
+    // Use a single voter, so that the leader cannot change.
     let mut cluster = Cluster::alone_with(50).await;
     let leader = cluster.nodes[&1].clone();
     write(&cluster, 70).await;
@@ -86,12 +86,13 @@ async fn one_snapshot_is_enough_though_others_are_built_while_it_is_installed() 
     eventually("nothing more is kept for it", || purged(&leader) > sent).await;
 }
 
-/// The last index that the log of `node` has given up.
+/// Returns the last index that `node` has purged from its log.
 fn purged(node: &Node) -> u64 {
     node.inner.raft.metrics().borrow_watched().purged.map_or(0, |id| id.index)
 }
 
-/// Flips a bit in a file of the snapshot. The file is a new one: the database shares the old one's bytes.
+/// Flips a bit in the snapshot's largest file. The file is recreated, because the original is hard-linked to the live
+/// database.
 fn damage(snapshot: &SnapshotDir) {
     let largest = snapshot.manifest().files.iter().max_by_key(|file| file.length).unwrap();
     let path = snapshot.path().join(&largest.name);

@@ -1,7 +1,7 @@
-//! Damage to the files of a closed log: it refuses to open, or every acknowledged entry is there. Never anything between.
+//! Tests that a log with damaged files either fails to open or contains every acknowledged entry.
 //!
-//! A log of small groups is written one batch at a time, so that the place of each batch in RocksDB's write-ahead log is
-//! known. Then, each time on a fresh copy, something is broken and the copy is opened.
+//! A log of small groups is written one batch at a time, so that the position of each batch in RocksDB's write-ahead
+//! log is known. Each case then damages a fresh copy and opens it.
 
 use std::fs;
 use std::ops::Range;
@@ -22,26 +22,26 @@ use crate::raft::types::{Vote, log_id};
 const WAL_BLOCK: u64 = 32 << 10;
 const PAGE: u64 = 4096;
 
-/// A closed log, what it held, and where its batches lie in the write-ahead log.
+/// A closed log, with its expected content and the positions of its batches in the write-ahead log.
 struct Specimen {
     folder: TempDir,
     model: Model,
-    /// Ends of the batches in the write-ahead log, the first at 0.
+    /// The offsets of the batch boundaries in the write-ahead log, starting with 0.
     ends: Vec<u64>,
 }
 
-/// What opening damaged copies came to.
+/// Counts of the outcomes of opening damaged copies.
 #[derive(Debug, Default)]
 struct Verdicts {
-    /// Copies that opened with everything in them.
+    /// The number of copies that opened with all their content.
     whole: usize,
-    /// Copies refused because RocksDB found something.
+    /// The number of copies rejected by RocksDB.
     by_rocksdb: usize,
-    /// Copies refused because RocksDB would have hung.
+    /// The number of copies rejected because RocksDB would have hung.
     by_framing: usize,
-    /// Copies that RocksDB opened without complaint, refused because of the seal.
+    /// The number of copies that RocksDB opened but the seal check rejected.
     by_seal: usize,
-    /// Copies that RocksDB opened without complaint, refused because of the head row or the chain.
+    /// The number of copies that RocksDB opened but the check of the head row or the chain rejected.
     by_chain: usize,
 }
 
@@ -67,7 +67,7 @@ impl Verdicts {
 }
 
 impl Specimen {
-    /// Writes each of `ops` as a batch of its own, but for a commit index, which goes with the next.
+    /// Writes each of `ops` as its own batch, except for a commit index, which is written with the next batch.
     fn new(ops: &[Op]) -> Specimen {
         let (folder, store) = new_store();
         drop(store);
@@ -87,12 +87,12 @@ impl Specimen {
         Specimen { folder, model: Model::after(ops), ends }
     }
 
-    /// The bytes of the last `count` batches.
+    /// Returns the byte range of the last `count` batches in the write-ahead log.
     fn last(&self, count: usize) -> Range<u64> {
         self.ends[self.ends.len() - 1 - count]..self.ends[self.ends.len() - 1]
     }
 
-    /// Breaks a copy with `damage` and opens it. A copy that opens must hold everything, and still grow.
+    /// Applies `damage` to a copy of the log and opens it. A copy that opens must contain everything.
     fn try_open(&self, what: &str, verdicts: &Mutex<Verdicts>, damage: impl FnOnce(&Path)) {
         let copy = scratch();
         copy_files(self.folder.path(), copy.path());
@@ -112,7 +112,7 @@ impl Specimen {
     }
 }
 
-/// Waits for the requests that are not acknowledged, too.
+/// Waits until the writer has finished all requests, including those that are never acknowledged.
 pub(super) fn wait_written(store: &LogStore) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while store.handle().stalled_for().is_some() {
@@ -121,7 +121,7 @@ pub(super) fn wait_written(store: &LogStore) {
     }
 }
 
-/// Copies need no disk that remembers.
+/// Creates a temporary directory, in memory if possible, because the copies do not need to be durable.
 fn scratch() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { tempfile::tempdir_in(memory).unwrap() } else { tempfile::tempdir().unwrap() }
@@ -166,7 +166,7 @@ fn in_parallel<T: Sync>(items: &[T], each: impl Fn(&T) + Sync) {
     });
 }
 
-/// Votes, appends, a truncation and a purge; the last three batches are groups of entries.
+/// Returns a short script with votes, appends, a truncation and a purge. Its last three batches are groups of entries.
 fn small_ops() -> Vec<Op> {
     let mut ops = vec![Op::Vote(Vote::new(1, 1)), Op::Append(vec![entry(1, 0, 4), entry(1, 1, 4), entry(1, 2, 4)])];
     ops.extend([Op::Truncate(log_id(1, 1)), Op::Vote(Vote::new_committed(2, 3)), Op::Append(vec![entry(2, 2, 8)])]);
@@ -227,7 +227,7 @@ fn a_cut_is_told() {
 
 #[test]
 fn a_lost_file_is_told() {
-    // Small write buffers: part of the log is in table files.
+    // Use small write buffers, so that part of the log ends up in table files.
     let (folder, store) = new_store();
     drop(store);
     let ops: Vec<Op> = (0..400).map(|n| Op::Append(vec![entry(1, n, 700)])).collect();

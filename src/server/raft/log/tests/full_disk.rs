@@ -1,14 +1,15 @@
-//! A disk that takes no more: the process ends, and what it had acknowledged is there when there is room again.
+//! Tests that a full disk aborts the process, and that all acknowledged writes are present once there is space again.
 //!
-//! The room is taken away by a limit on the size of any file, which needs no privileges: a shell sets it, ignores the
-//! signal that comes with it, and becomes the child. The write-ahead log then stops growing in the middle of a batch.
+//! The full disk is simulated with a file size limit, which needs no privileges. A shell sets the limit, ignores its
+//! signal and then executes the child, whose writes start to fail in the middle of a batch.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use super::child::{ChildRun, SIGABRT};
 
-/// In blocks of 512 bytes: above RocksDB's own text log, far below what the script writes.
+/// The file size limit in 512-byte blocks. It is larger than RocksDB's diagnostic log and far smaller than what the
+/// script writes.
 const LIMIT: u32 = 400;
 
 fn with_little_room(command: Command) -> Command {

@@ -1,12 +1,14 @@
-//! A leader loses the end of its log that it had already sent, and comes back at once.
+//! Tests a leader that loses entries it has already sent, and then restarts immediately.
 //!
-//! A leader sends entries while it writes them itself, and two followers are a quorum: what they acknowledge is committed
-//! even if the leader dies before its own sync. With openraft's default, `enable_leader_restore`, a leader that restarts
-//! goes on under its old vote without an election, at the end of its *local* log: it gives the log id of the committed
-//! entry to another one. The followers compare log ids, find that they have it, and acknowledge. The difference goes unnoticed.
+//! A leader sends entries while it is still writing them itself. Two followers form a quorum, so what they acknowledge
+//! is committed even if the leader dies before its own sync. With openraft's default, `enable_leader_restore`, a
+//! restarted leader continues under its old vote without an election, from the end of its *local* log. It then reuses
+//! the committed entry's log id for a different entry. The followers see a log id that they already have and
+//! acknowledge it, so the divergence goes unnoticed.
 //!
-//! So Remuda turns leader restore off, and the restarted replica must be elected or follow. Both are run here, with real
-//! logs and a network of function calls. If the first one ever stops diverging, openraft has closed the hole.
+//! Remuda therefore disables leader restore, so that a restarted replica must win an election or follow. Both settings
+//! are tested here, with real logs and an in-process network. If the default ever stops diverging, openraft has fixed
+//! the problem.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +32,7 @@ use crate::raft::types::{Identity, Member, Payload, ReplicaId, StoreId, TypeConf
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// Who can be reached.
+/// An in-process network that holds the replicas that are currently reachable.
 #[derive(Clone, Default)]
 struct Switchboard {
     replicas: Arc<Mutex<BTreeMap<ReplicaId, Raft>>>,
@@ -104,7 +106,7 @@ struct Replica {
     machine: Machine,
 }
 
-/// Starts a replica on the log in `folder`. It stands for election only when a test has it do so.
+/// Starts a replica on the log in `directory`. It starts an election only when the test triggers one.
 async fn start(id: ReplicaId, folder: &Path, switchboard: &Switchboard, restore: bool) -> Replica {
     let config = Config {
         heartbeat_interval: 50,
@@ -123,7 +125,7 @@ async fn start(id: ReplicaId, folder: &Path, switchboard: &Switchboard, restore:
     Replica { raft, log, machine }
 }
 
-/// The tasks of a stopped replica let go of its log one after the other.
+/// Opens the log, retrying until the tasks of the stopped replica have released it.
 async fn open_when_free(folder: &Path) -> LogStore {
     let deadline = Instant::now() + LONG;
     loop {
@@ -151,7 +153,7 @@ fn payloads(replica: &Replica) -> Vec<String> {
     content.payloads.iter().map(|(id, payload)| format!("{}: {}", id.index, text(payload))).collect()
 }
 
-/// Writes at whichever of `replicas` leads, again until one accepts it.
+/// Writes `text` through whichever of `replicas` is the leader, retrying until one accepts it.
 async fn write(replicas: &[&Replica], text: &str) {
     let deadline = Instant::now() + LONG;
     loop {
@@ -167,7 +169,7 @@ async fn write(replicas: &[&Replica], text: &str) {
     }
 }
 
-/// What the restarted leader and a follower applied in the end.
+/// Runs the scenario and returns the payloads that the restarted leader and one follower have applied.
 async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     let folders: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let switchboard = Switchboard::default();
@@ -185,7 +187,7 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
         .await;
     wait_for("the leader's log on disk", || leader.log.handle().stalled_for().is_none()).await;
 
-    // The leader's disk is slow from here on: what it sends, it has not written.
+    // Stall the leader's disk, so that it sends entries without writing them.
     leader.log.pause_writer();
     let write_slowly = tokio::spawn({
         let raft = leader.raft.clone();
@@ -194,7 +196,7 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     let committed = |replica: &Replica| payloads(replica).iter().any(|text| text.ends_with(": committed"));
     wait_for("a commit by the followers", || replicas.iter().all(committed)).await;
 
-    // It dies and comes back before another stands for election.
+    // Restart the leader before any other replica starts an election.
     switchboard.replicas.lock().remove(&1);
     write_slowly.abort();
     leader.raft.shutdown().await.unwrap();

@@ -1,6 +1,6 @@
-//! The smallest state machine that openraft accepts: it remembers every payload that was applied.
+//! A minimal in-memory state machine for tests, which records every applied payload.
 //!
-//! Clones share their content, so a test can look into the machine of a running node.
+//! Clones share their content, so a test can inspect the state machine of a running node.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::raft::types::{Answer, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, term_of};
 
-/// What was applied.
+/// The state of the test state machine.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {
     pub(super) applied: Option<LogId>,
@@ -22,7 +22,7 @@ pub(super) struct Content {
     pub(super) payloads: Vec<(LogId, Payload)>,
 }
 
-/// See the module.
+/// An in-memory state machine that records every applied payload.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Machine {
     content: Arc<Mutex<Content>>,
@@ -30,7 +30,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// A copy of what was applied by now.
+    /// Returns a copy of the current state.
     pub(super) fn content(&self) -> Content {
         self.content.lock().clone()
     }

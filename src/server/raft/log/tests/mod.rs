@@ -1,8 +1,8 @@
-//! Tests of the log on a real disk.
+//! Tests of the Raft log on a real disk.
 //!
-//! What they share: stores in temporary folders, a script of requests with a model of what it must leave behind
-//! (`workload`), and a state machine in memory (`machine`). The crash and full-disk tests run this test binary again as a
-//! child (`child`), which dies at a given place.
+//! They share logs in temporary directories, a script of requests with a model of the expected result (`workload`), and
+//! an in-memory state machine (`machine`). The crash and full-disk tests rerun this test binary as a child process
+//! (`child`), which dies at a chosen point.
 
 mod bounded;
 mod child;
@@ -25,7 +25,7 @@ use tokio::runtime::Runtime;
 use super::{LogOptions, LogStore, OpenError};
 use crate::raft::types::{Identity, StoreId};
 
-/// A runtime for one test: the threads of the log are its own.
+/// Creates a single-threaded runtime for one test. The log runs its own threads.
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
@@ -34,7 +34,7 @@ fn identity() -> Identity {
     Identity { replica: 1, store: StoreId(0xfeed) }
 }
 
-/// A new, empty log in a folder that lives as long as the guard.
+/// Creates an empty log in a temporary directory, which is deleted when the returned guard is dropped.
 fn new_store() -> (TempDir, LogStore) {
     let folder = tempfile::tempdir().unwrap();
     LogStore::create(folder.path(), identity()).unwrap();
@@ -43,6 +43,6 @@ fn new_store() -> (TempDir, LogStore) {
 }
 
 fn open(folder: &Path) -> Result<LogStore, OpenError> {
-    // So small that it is written over and over, and that some batches are too large for it.
+    // Use a tiny journal, so that it wraps around often and some batches do not fit.
     LogStore::open(folder, &LogOptions { journal: 8 << 10, ..LogOptions::default() })
 }

@@ -1,4 +1,5 @@
-//! What a power cut leaves: the journal and the seal as they were synced, and of RocksDB's files any state since its last sync.
+//! Tests recovery after a simulated power failure, which keeps the synced journal and seal but may leave RocksDB's
+//! files in any state since their last sync.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +13,7 @@ use super::{new_store, runtime};
 use crate::raft::log::{LogOptions, LogStore, OpenError, Problem};
 use crate::raft::types::log_id;
 
-/// The journal takes all that these tests write.
+/// Returns options with a journal that is large enough for everything these tests write.
 fn options() -> LogOptions {
     LogOptions { journal: 4 << 20, ..LogOptions::default() }
 }
@@ -21,7 +22,8 @@ fn open(folder: &Path) -> Result<LogStore, OpenError> {
     LogStore::open(folder, &options())
 }
 
-/// A running log after `ops`, in a folder whose rows are from `before` them.
+/// A running log after `ops`, and a copy in `before` that has the current journal and seal but RocksDB's files from
+/// before `ops`.
 struct Cut {
     ops: Vec<Op>,
     folder: TempDir,
@@ -48,7 +50,7 @@ fn cut(seed: u64) -> Cut {
 fn what_rocksdb_had_not_synced_is_in_the_journal() {
     for seed in 0..6 {
         let Cut { ops, folder, before, store } = cut(seed);
-        // Nothing of it had reached the disk, or all but a page in the middle.
+        // Test two cases: none of RocksDB's writes reached the disk, or all but a page in the middle did.
         let torn = tempfile::tempdir().unwrap();
         copy_files(folder.path(), torn.path());
         fs::copy(folder.path().join("journal"), torn.path().join("journal")).unwrap();
@@ -64,7 +66,7 @@ fn what_rocksdb_had_not_synced_is_in_the_journal() {
     }
 }
 
-/// RocksDB reads on after a file that ends too early, if its end is that of a batch.
+/// RocksDB silently continues with the next write-ahead log file if one is truncated at a batch boundary.
 #[test]
 fn a_hole_between_two_of_rocksdbs_files_is_filled() {
     let (folder, store) = new_store();
@@ -83,7 +85,7 @@ fn a_hole_between_two_of_rocksdbs_files_is_filled() {
         if present != *first {
             break;
         }
-        // Its folder has no file of rows yet that would have these entries.
+        // Copy the files now, before any table file contains these entries.
         copy_files(folder.path(), copy.path());
         ends.push(fs::metadata(&present).unwrap().len());
     }
@@ -98,7 +100,7 @@ fn a_hole_between_two_of_rocksdbs_files_is_filled() {
     assert_eq!(found, Model::after(&ops[..=ends.len()]));
 }
 
-/// What was written before it must not be written again: the truncation would take the large batch away.
+/// Batches from before the large one must not be replayed, because the truncation among them would delete it.
 #[test]
 fn a_batch_too_large_for_the_journal_stays_between_the_others() {
     let (folder, store) = new_store();
@@ -121,7 +123,7 @@ fn a_batch_too_large_for_the_journal_stays_between_the_others() {
     assert_eq!(runtime().block_on(Model::of(&mut open(cut.path()).unwrap())), Model::after(&ops));
 }
 
-/// As 23df20b does, which knows no journal.
+/// Deleting the journal simulates release 23df20b, which does not know about it.
 #[test]
 fn without_the_journal_the_seal_tells() {
     let Cut { before, .. } = cut(0);
@@ -133,7 +135,7 @@ fn without_the_journal_the_seal_tells() {
 #[test]
 fn a_batch_that_nobody_has_is_missed() {
     let Cut { before, .. } = cut(1);
-    // The first one: those after it prove that it was synced.
+    // Remove the first record. The later ones prove that it had been synced.
     let journal = before.path().join("journal");
     let bytes = fs::read(&journal).unwrap();
     let half = bytes.len() / 2;

@@ -1,4 +1,4 @@
-//! What is closed and opened again is what it was; what is not a whole log does not open.
+//! Tests that a log reopens with the same content, and that an inconsistent log fails to open.
 
 use std::fs;
 use std::path::Path;
@@ -47,7 +47,7 @@ fn entries_that_left_memory_are_read_from_disk() {
             let found = reader.limited_get_log_entries(from, to).await.unwrap();
             assert!(found.iter().eq(expected.entries.range(from..to).map(|(_, entry)| entry)), "{from}..{to}");
         }
-        // Truncated and purged in the cold part, and grown again: no dropped entry comes back.
+        // Truncate and purge entries that are only on disk, then append again. No dropped entry may reappear.
         let mut ops = ops;
         let more = [Op::Truncate(log_id(1, 301)), Op::Append(vec![entry(2, 302, 10)]), Op::Purge(log_id(1, 100))];
         for op in more {
@@ -157,7 +157,7 @@ fn parts_of_different_logs_or_times_do_not_open() {
     open(earlier.path()).unwrap();
 }
 
-/// Opens the rows of a closed log with RocksDB alone and changes them.
+/// Opens a closed log's database directly with RocksDB and applies `change`.
 fn meddle(folder: &Path, change: impl FnOnce(&DB)) {
     let db = DB::open_default(folder.join("rows")).unwrap();
     change(&db);
@@ -196,7 +196,7 @@ fn rows_changed_behind_the_logs_back_are_told() {
         db.put(key(6), right).unwrap();
         db.put(key(8), left).unwrap();
     });
-    // Every eighth byte: format, chain value, and all parts of an entry.
+    // Changing every eighth byte covers the format, the chain value and all parts of an entry.
     for at in (0..group_length(folder.path(), key(8))).step_by(8) {
         broken("a changed byte in a group", 8, &|db| {
             let mut bytes = group(db, 8);

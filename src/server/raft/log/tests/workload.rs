@@ -1,7 +1,8 @@
-//! A script of requests to a log, and the model of what it must leave behind.
+//! Generates scripts of log requests, and models the content that they should produce.
 //!
-//! Requests take effect in order, and a batch holds whole requests. So after any crash the log must stand exactly where
-//! the model stands after some number of requests: not fewer than were acknowledged, not more than were submitted.
+//! Requests take effect in order, and a batch contains only whole requests. After any crash, the log must therefore
+//! match the model after some number of requests, at least as many as were acknowledged and at most as many as were
+//! submitted.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use openraft::type_config::TypeConfigExt;
 use crate::raft::log::LogStore;
 use crate::raft::types::{Entry, EntryPayload, LogId, Payload, TypeConfig, Vote, log_id, term_of};
 
-/// One request.
+/// One request to the log.
 #[derive(Debug, Clone)]
 pub(super) enum Op {
     Append(Vec<Entry>),
@@ -23,7 +24,7 @@ pub(super) enum Op {
     Purge(LogId),
 }
 
-/// What a log holds.
+/// The logical content of a log.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Model {
     pub(super) entries: BTreeMap<u64, Entry>,
@@ -50,14 +51,14 @@ impl Model {
         }
     }
 
-    /// The model after `ops`.
+    /// Returns the expected content after `ops`.
     pub(super) fn after(ops: &[Op]) -> Model {
         let mut model = Model::default();
         ops.iter().for_each(|op| model.apply(op));
         model
     }
 
-    /// What `store` holds.
+    /// Reads the actual content of `store`.
     pub(super) async fn of(store: &mut LogStore) -> Model {
         let state = store.get_log_state().await.unwrap();
         let mut reader = store.get_log_reader().await;
@@ -73,7 +74,7 @@ impl Model {
     }
 }
 
-/// A small generator (SplitMix64): the same seed gives the same script in parent and child.
+/// A small random number generator (SplitMix64). The same seed produces the same script in the parent and the child.
 struct Dice(u64);
 
 impl Dice {
@@ -86,8 +87,8 @@ impl Dice {
     }
 }
 
-/// `count` requests as a replica makes them: appends most of all; new terms with a vote and a truncation of what was not
-/// committed; purges, some past the end as after a snapshot.
+/// Generates `count` realistic requests. Most are appends, mixed with votes for new terms, truncations of uncommitted
+/// entries, and purges, some of which go past the end of the log as after a snapshot.
 pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
     let mut dice = Dice(seed);
     let mut model = Model::default();
@@ -131,7 +132,7 @@ pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
     ops
 }
 
-/// An entry whose payload names its place.
+/// Returns an entry whose payload contains its term and index, followed by `size` bytes of padding.
 pub(super) fn entry(term: u64, index: u64, size: u64) -> Entry {
     let mut payload = format!("{term}.{index}:").into_bytes();
     payload.resize(payload.len() + size as usize, b'.');
@@ -141,7 +142,7 @@ pub(super) fn entry(term: u64, index: u64, size: u64) -> Entry {
 /// Resolves once an append is durable.
 type Flushed = OneshotReceiverOf<TypeConfig, std::io::Result<()>>;
 
-/// Submits `op`; what it returns resolves once the request is acknowledged as durable (at once for those that never are).
+/// Submits `op`. For an append, returns a receiver that resolves once the entries are durable.
 pub(super) async fn submit(store: &mut LogStore, op: &Op) -> Option<Flushed> {
     match op {
         Op::Append(entries) => {
@@ -157,7 +158,7 @@ pub(super) async fn submit(store: &mut LogStore, op: &Op) -> Option<Flushed> {
     None
 }
 
-/// Whether requests of this kind are durable once they are acknowledged.
+/// Returns `true` if a request of this kind is durable once it has been acknowledged.
 pub(super) fn is_synced(op: &Op) -> bool {
     matches!(op, Op::Append(_) | Op::Vote(_))
 }
@@ -167,7 +168,7 @@ pub(super) async fn run(store: &mut LogStore, ops: &[Op], acknowledged: impl FnM
     run_noting(store, ops, |_| {}, acknowledged).await;
 }
 
-/// As [`run`]; `submitting` hears the number of requests before each of them is submitted.
+/// Like [`run`], but also calls `submitting` with each request's number before submitting it.
 pub(super) async fn run_noting(
     store: &mut LogStore,
     ops: &[Op],

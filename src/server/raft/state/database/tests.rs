@@ -1,4 +1,4 @@
-//! Damage to the manifest of a closed state database: opening it says so, or everything is there. It never hangs.
+//! Tests that a state database with a damaged manifest either fails to open or is complete, and never hangs.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -11,12 +11,12 @@ use remuda_registry::{ClusterId, Command, Frame, LogTime, ReplicaId, Request, Re
 use super::*;
 use crate::raft::types::{StoreId, log_id};
 
-/// Opening takes milliseconds.
+/// The time after which opening is considered to hang. It normally takes milliseconds.
 const NEVER: Duration = Duration::from_secs(30);
-/// A record's header in the manifest: checksum, length, type.
+/// The size of a record header in the manifest, which holds a checksum, a length and a type.
 const HEADER: usize = 7;
 
-/// A database with some entries, each flushed, so that the manifest has a record for each.
+/// Creates a database with a few entries. Each is flushed, so that the manifest has a record for it.
 fn specimen(path: &Path) -> AppliedRecord {
     let database = Database::open(path, true).unwrap();
     database.set_identity(&Identity { replica: 1, store: StoreId(7) }).unwrap();
@@ -46,7 +46,7 @@ fn manifest(path: &Path) -> PathBuf {
     names.filter(is).max().expect("a database has a manifest")
 }
 
-/// Opens the database in `path` elsewhere, since a test that hangs tells nothing.
+/// Loads the database at `path` on another thread, so that a hang fails the test instead of blocking it.
 fn load(path: &Path, what: &str) -> io::Result<AppliedRecord> {
     let (sender, answer) = mpsc::channel();
     let path = path.to_owned();
@@ -58,7 +58,7 @@ fn load(path: &Path, what: &str) -> io::Result<AppliedRecord> {
     answer.recv_timeout(NEVER).unwrap_or_else(|_| panic!("{what}: opening never ends"))
 }
 
-/// A copy of `from` with one bit of its manifest flipped.
+/// Returns a copy of the database `from` with one bit of its manifest flipped.
 fn flipped(from: &Path, at: usize, bit: u8) -> tempfile::TempDir {
     let copy = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     for item in fs::read_dir(from).unwrap() {
@@ -110,7 +110,7 @@ fn a_flip_anywhere_in_the_manifest_is_told_or_harmless() {
 fn a_checkpoint_that_would_hang_is_refused_too() {
     let folder = tempfile::tempdir().unwrap();
     specimen(folder.path());
-    // The first record's type, from 1 (a whole record) to 5 (the same in a recycled file).
+    // Change the first record's type from 1 (a full record) to 5 (a full record in a recycled file).
     let copy = flipped(folder.path(), 6, 4);
     let error = open_checkpoint(copy.path()).map(|_| ()).unwrap_err();
     assert!(error.to_string().contains("was never written"), "{error}");
