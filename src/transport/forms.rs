@@ -31,11 +31,11 @@ fn explain_non_pem(file: &dyn std::fmt::Display, bytes: &[u8], is_key: bool, wan
         _ if bytes.trim_ascii().is_empty() => "it is empty".to_owned(),
         // PKCS#12 is an ASN.1 sequence that begins with version 3.
         [0x30, 0x80, 2, 1, 3, ..] | [0x30, 0x82, _, _, 2, 1, 3, ..] => {
-            format!("it is in PKCS#12 format: `openssl pkcs12 -in {file} -nodes -out NEW` makes PEM of it")
+            format!("it is in PKCS#12 format: `openssl pkcs12 -in {file} -nodes -out NEW` converts it to PEM")
         }
         [0x30, ..] => {
             let kind = if is_key { "pkey" } else { "x509" };
-            format!("it is in DER format: `openssl {kind} -inform der -in {file} -out NEW` makes PEM of it")
+            format!("it is in DER format: `openssl {kind} -inform der -in {file} -out NEW` converts it to PEM")
         }
         [0xfe, 0xed, 0xfe, 0xed, ..] => format!(
             "it is a Java keystore: `keytool -importkeystore -srckeystore {file} -destkeystore NEW.p12 -deststoretype \

@@ -169,7 +169,7 @@ async fn what_other_programs_leave_out_of_certificates_is_named() {
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
     fails(greeted(&ours.trusted(), &serve(ours.door("ca")).await).await, "that of a CA, which may only sign others");
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
-    assert!(refused.contains("it has the certificate of a server, and none of a CA"), "{refused}");
+    assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
     other_made(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
     let refused = Door::for_replicas(&ours.files("server")).unwrap_err().to_string();
     assert!(refused.contains("is not for client authentication"), "{refused}");
@@ -194,7 +194,7 @@ async fn plain_text_and_tls_are_told_apart_in_both_directions() {
         let said = ask_plainly(&uri, format!("{method} / HTTP/1.1\r\n\r\n").as_bytes()).await;
         let said = String::from_utf8_lossy(&said).into_owned();
         assert!(said.starts_with("HTTP/1.1 400 ") && said.contains("this port takes TLS only"), "{method}: {said}");
-        assert!(said.ends_with("with https://\n"), "{said}");
+        assert!(said.ends_with("use an https:// address\n"), "{said}");
     }
 
     let both = ours.door("r").or_plain(true);
@@ -307,7 +307,7 @@ async fn an_agent_is_known_by_its_fingerprint() {
     let uri = serve(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let dialer = |text: &str| Dialer::to_certificate(make::fingerprint(name, text).unwrap());
     assert!(greeted(&dialer(&own), &uri).await.unwrap().is_secure());
-    fails(greeted(&dialer(&other), &uri).await, "another certificate than the one that it announced");
+    fails(greeted(&dialer(&other), &uri).await, "does not have the fingerprint that it announced");
 }
 
 /// Keeps connecting for longer than the reload interval, and asserts that each connection succeeds.
@@ -348,7 +348,7 @@ async fn a_client_that_accepts_nobody_says_that_its_changed_ca_is_not_in_use() {
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
     let why = soon(async || greeted(&client, &uri).await.err().filter(|why| why.contains("not in use"))).await;
     assert!(why.contains("not signed by a CA that is trusted here; changed files"), "{why}");
-    assert!(why.contains("ca.pem: line 1: what begins here has no end"), "{why}");
+    assert!(why.contains("ca.pem: line 1: this BEGIN line has no matching END line"), "{why}");
 }
 
 #[tokio::test]
@@ -407,7 +407,7 @@ fn what_is_made_is_described_and_checked() {
     assert!(make::describe(Path::new("/nowhere")).unwrap_err().to_string().contains("cannot read /nowhere"));
     let wrong = Pair { key: make::ca(Validity::days(1)).unwrap().key, ..ours.ca.clone() };
     let refused = make::replica(&wrong, &[], REPLICA_NAME, Validity::days(1)).err().unwrap();
-    assert!(refused.to_string().contains("not that of its certificate"), "{refused}");
+    assert!(refused.to_string().contains("does not match its certificate"), "{refused}");
     let day = Duration::from_secs(86_400);
     let ended = make::ca(Validity { from: SystemTime::now() - day * 9, until: SystemTime::now() - day }).unwrap();
     let refused = make::replica(&ended, &[], REPLICA_NAME, Validity::days(1)).err().unwrap().to_string();

@@ -22,7 +22,7 @@ async fn an_empty_founder_waits_where_the_others_were_replaced() {
     let recorder = Arc::new(Recorder::default());
     let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress };
     starts.spawn(crate::start_node(cluster.settings(1), hooks));
-    let waits = shown.wait_for(|reason| reason.contains("there is a cluster that went on without"));
+    let waits = shown.wait_for(|reason| reason.contains("was removed from a cluster that may still be running"));
     tokio::time::timeout(PATIENCE, waits).await.expect("it says why it waits").expect("it forms no cluster");
     starts.shutdown().await;
 }

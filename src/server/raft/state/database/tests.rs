@@ -97,7 +97,7 @@ fn a_flip_anywhere_in_the_manifest_is_told_or_harmless() {
             Ok(found) => assert_eq!(found, expected, "{what}: it opened without complaint"),
             Err(error) => {
                 refused += 1;
-                framed += usize::from(error.to_string().contains("was never written"));
+                framed += usize::from(error.to_string().contains("which Remuda never writes"));
             }
         }
     }
@@ -113,5 +113,5 @@ fn a_checkpoint_that_would_hang_is_refused_too() {
     // Change the first record's type from 1 (a full record) to 5 (a full record in a recycled file).
     let copy = flipped(folder.path(), 6, 4);
     let error = open_checkpoint(copy.path()).map(|_| ()).unwrap_err();
-    assert!(error.to_string().contains("was never written"), "{error}");
+    assert!(error.to_string().contains("which Remuda never writes"), "{error}");
 }
