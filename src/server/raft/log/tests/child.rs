@@ -71,7 +71,7 @@ impl ChildRun {
     }
 
     /// Returns the numbers of submitted and acknowledged requests that the child has recorded.
-    pub(super) fn notes(&self) -> (usize, usize) {
+    pub(super) fn recorded_counts(&self) -> (usize, usize) {
         let text = fs::read_to_string(self.path("notes")).unwrap_or_default();
         let highest = |word: &str| {
             let numbers = text.lines().filter_map(|line| line.strip_prefix(word)?.trim().parse().ok());
@@ -84,7 +84,7 @@ impl ChildRun {
     pub(super) fn wait_until(&mut self, condition: impl Fn(&ChildRun) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while self.process.try_wait().unwrap().is_none() && !condition(self) {
-            assert!(Instant::now() < deadline, "timed out waiting for the child: {:?}", self.notes());
+            assert!(Instant::now() < deadline, "timed out waiting for the child: {:?}", self.recorded_counts());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -105,7 +105,7 @@ impl ChildRun {
     /// Opens the log and compares it with the model; returns the number of requests that it holds.
     pub(super) fn check(&self, what: &str) -> usize {
         let ops = &self.ops;
-        let (submitted, acknowledged) = self.notes();
+        let (submitted, acknowledged) = self.recorded_counts();
         let mut store = open(&self.path("log")).unwrap_or_else(|error| panic!("{what}: {error}"));
         let found = runtime().block_on(Model::of(&mut store));
         let held = (acknowledged..=submitted).rev().find(|&held| Model::after(&ops[..held]) == found);

@@ -31,7 +31,7 @@ struct Cut {
     store: LogStore,
 }
 
-fn cut(seed: u64) -> Cut {
+fn simulate_power_failure(seed: u64) -> Cut {
     let (folder, store) = new_store();
     drop(store);
     fs::remove_file(folder.path().join("journal")).unwrap();
