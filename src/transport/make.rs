@@ -188,7 +188,7 @@ impl Description {
 /// # Errors
 /// Fails if the file cannot be read or contains no certificate.
 pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
-    describe_all(&Content::read(path)?)
+    describe_all(&PemFile::read(path)?)
 }
 
 /// Returns the validity of the certificate whose expiry will make peers stop accepting `chain`.
@@ -208,7 +208,7 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
         let good =
             cas.iter().zip(&trusted).filter(|(_, ca)| ca.as_ref().is_some_and(|ca| ca.validity.until >= end.until));
         roots.add_parsable_certificates(good.map(|(der, _)| der.clone()));
-        vouched(chain, &roots, unix(end.until)).is_ok()
+        verify_chain(chain, &roots, unix(end.until)).is_ok()
     };
     if let Some(end) = ends.iter().find(leads_to_a_ca) {
         return Some(*end);
@@ -223,9 +223,9 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
 /// # Errors
 /// Fails if the text contains no certificate or one is damaged.
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
-    let content = Content::of(name, text);
-    let late = in_time(&content.certificates()?, &[]).err();
-    Ok((describe_all(&content)?, late.map(|error| content.bad(words::of_handshake(&error)))))
+    let content = PemFile::of(name, text);
+    let date_error = check_dates(&content.certificates()?, &[]).err();
+    Ok((describe_all(&content)?, date_error.map(|error| content.error_with_path(words::describe_handshake_error(&error)))))
 }
 
 /// Returns the fingerprint of the first certificate in the PEM `text`.
@@ -233,7 +233,7 @@ pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Optio
 /// # Errors
 /// Fails if the text contains no certificate.
 pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
-    let certificates = Content::of(name, text).certificates()?;
+    let certificates = PemFile::of(name, text).certificates()?;
     Ok(Sha256::digest(&certificates[0]).into())
 }
 
@@ -242,25 +242,25 @@ pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
 /// # Errors
 /// Returns the first problem found.
 pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), TlsError> {
-    let content = Content::read(cert)?;
+    let content = PemFile::read(cert)?;
     let chain = match key {
-        Some(key) => content.with_key(&Content::read(key)?)?.cert,
+        Some(key) => content.with_key(&PemFile::read(key)?)?.cert,
         None => content.certificates()?,
     };
-    let own = describe_one(&chain[0]).map_err(|why| content.bad(why))?;
+    let own = describe_one(&chain[0]).map_err(|why| content.error_with_path(why))?;
     let checked = match ca.filter(|_| !own.is_root()) {
         Some(ca) => {
-            let ca = Content::read(ca)?;
-            vouched(&chain, &ca.roots()?, UnixTime::now()).and(in_time(&chain, &ca.certificates()?))
+            let ca = PemFile::read(ca)?;
+            verify_chain(&chain, &ca.roots()?, UnixTime::now()).and(check_dates(&chain, &ca.certificates()?))
         }
-        None => in_time(&chain, &[]),
+        None => check_dates(&chain, &[]),
     };
-    checked.map_err(|error| content.bad(words::of_handshake(&error)))
+    checked.map_err(|error| content.error_with_path(words::describe_handshake_error(&error)))
 }
 
 /// Checks that `chain` is currently within its validity period. For a file of CAs, the one that expires last counts,
 /// because an old CA may remain in the file.
-fn in_time(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
+fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
     let all: Vec<Description> = chain.iter().filter_map(|der| describe_one(der).ok()).collect();
     let found = if all.first().is_some_and(Description::is_root) {
         all.iter().map(|ca| ca.validity).max_by_key(|ca| ca.until)
@@ -278,8 +278,8 @@ fn in_time(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -
     Ok(())
 }
 
-fn describe_all(content: &Content) -> Result<Vec<Description>, TlsError> {
-    content.certificates()?.iter().map(|der| describe_one(der).map_err(|why| content.bad(why))).collect()
+fn describe_all(content: &PemFile) -> Result<Vec<Description>, TlsError> {
+    content.certificates()?.iter().map(|der| describe_one(der).map_err(|why| content.error_with_path(why))).collect()
 }
 
 fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {

@@ -24,25 +24,25 @@ use crate::make::{self, Pair, Validity};
 use crate::{Connection, Dialer, Door, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
-const LONG: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The offset used to move a certificate's validity into the past or the future.
-const DAYS: Duration = Duration::from_secs(3 * 86_400);
+const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
 
 /// A test CA with a directory for the certificates that it signs.
 struct Authority {
-    folder: TempDir,
+    directory: TempDir,
     ca: Pair,
 }
 
 impl Authority {
     fn new() -> Self {
-        let authority = Self { folder: tempfile::tempdir().unwrap(), ca: make::ca(Validity::days(9)).unwrap() };
+        let authority = Self { directory: tempfile::tempdir().unwrap(), ca: make::ca(Validity::days(9)).unwrap() };
         fs::write(authority.path("ca.pem"), &authority.ca.cert).unwrap();
         authority
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Writes the certificate of a replica as `NAME.pem` and `NAME.key`.
@@ -97,8 +97,8 @@ async fn serve_at(address: &str, door: Door) -> Uri {
 }
 
 /// Connects, and reads the greeting.
-async fn greeted(dialer: &Dialer, uri: &Uri) -> Result<Connection, String> {
-    let mut connection = dialer.dial(uri.clone(), LONG).await.map_err(|error| error.to_string())?;
+async fn connect_and_read_greeting(dialer: &Dialer, uri: &Uri) -> Result<Connection, String> {
+    let mut connection = dialer.dial(uri.clone(), TEST_TIMEOUT).await.map_err(|error| error.to_string())?;
     let mut greeting = [0; 2];
     connection.read_exact(&mut greeting).await.map_err(|error| error.to_string())?;
     assert_eq!(&greeting, b"hi");
@@ -109,17 +109,17 @@ async fn greeted(dialer: &Dialer, uri: &Uri) -> Result<Connection, String> {
 async fn assert_open(connection: &mut Connection) {
     connection.write_all(b"?").await.unwrap();
     connection.flush().await.unwrap();
-    let echo = tokio::time::timeout(LONG, connection.read_u8()).await.expect("the server responds in time");
+    let echo = tokio::time::timeout(TEST_TIMEOUT, connection.read_u8()).await.expect("the server responds in time");
     assert_eq!(echo.expect("the connection is still open"), b'?');
 }
 
-fn fails(result: Result<Connection, String>, words: &str) {
-    let said = result.map(|_| "it connected".to_owned()).unwrap_or_else(|error| error);
-    assert!(said.contains(words), "{words:?} is not in {said:?}");
+fn assert_fails_with(result: Result<Connection, String>, expected: &str) {
+    let response = result.map(|_| "it connected".to_owned()).unwrap_or_else(|error| error);
+    assert!(response.contains(expected), "{expected:?} is not in {response:?}");
 }
 
 /// Retries `ask` until it returns a value. This is needed because changed files are noticed only once a second.
-async fn soon<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+async fn retry_until_some<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let waiting = async {
         loop {
             match ask().await {
@@ -128,32 +128,32 @@ async fn soon<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
             }
         }
     };
-    tokio::time::timeout(LONG, waiting).await.expect("in time")
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("in time")
 }
 
 #[tokio::test]
-async fn a_client_connects_to_whom_its_ca_vouches_for_and_says_what_is_wrong_with_others() {
+async fn client_accepts_trusted_servers_and_explains_rejections() {
     let (ours, other) = (Authority::new(), Authority::new());
     let now = SystemTime::now();
     ours.good("good");
-    ours.replica("old", &[], REPLICA_NAME, Validity { from: now - DAYS * 2, until: now - DAYS });
-    ours.replica("early", &[], REPLICA_NAME, Validity { from: now + DAYS, until: now + DAYS * 2 });
+    ours.replica("old", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
+    ours.replica("early", &[], REPLICA_NAME, Validity { from: now + THREE_DAYS, until: now + THREE_DAYS * 2 });
     other.good("other");
     let client = ours.trusted();
-    assert!(greeted(&client, &serve(ours.door("good")).await).await.unwrap().is_secure());
-    fails(greeted(&client, &serve(ours.door("old")).await).await, "its certificate expired at");
-    fails(greeted(&client, &serve(ours.door("early")).await).await, "this host's clock says");
-    fails(greeted(&client, &serve(other.door("other")).await).await, "not signed by a CA that is trusted here");
-    fails(
-        greeted(&client, &serve_at("127.0.0.2:0", ours.door("good")).await).await,
+    assert!(connect_and_read_greeting(&client, &serve(ours.door("good")).await).await.unwrap().is_secure());
+    assert_fails_with(connect_and_read_greeting(&client, &serve(ours.door("old")).await).await, "its certificate expired at");
+    assert_fails_with(connect_and_read_greeting(&client, &serve(ours.door("early")).await).await, "this host's clock says");
+    assert_fails_with(connect_and_read_greeting(&client, &serve(other.door("other")).await).await, "not signed by a CA that is trusted here");
+    assert_fails_with(
+        connect_and_read_greeting(&client, &serve_at("127.0.0.2:0", ours.door("good")).await).await,
         "127.0.0.1, ::1, replica.remuda.internal, not for 127.0.0.2",
     );
 }
 
 /// Writes `NAME.pem` and `NAME.key` with the given names and purpose, as a third-party tool might create them.
-fn other_made(ours: &Authority, name: &str, names: &[&str], purpose: ExtendedKeyUsagePurpose) {
-    let signs = KeyPair::from_pem(&ours.ca.key).unwrap();
-    let (key, issuer) = (KeyPair::generate().unwrap(), Issuer::from_ca_cert_pem(&ours.ca.cert, signs).unwrap());
+fn write_third_party_certificate(ours: &Authority, name: &str, names: &[&str], purpose: ExtendedKeyUsagePurpose) {
+    let signing_key = KeyPair::from_pem(&ours.ca.key).unwrap();
+    let (key, issuer) = (KeyPair::generate().unwrap(), Issuer::from_ca_cert_pem(&ours.ca.cert, signing_key).unwrap());
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     params.extended_key_usages = vec![purpose];
     fs::write(ours.path(&format!("{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
@@ -161,16 +161,16 @@ fn other_made(ours: &Authority, name: &str, names: &[&str], purpose: ExtendedKey
 }
 
 #[tokio::test]
-async fn what_other_programs_leave_out_of_certificates_is_named() {
+async fn explains_problems_in_third_party_certificates() {
     let ours = Authority::new();
-    other_made(&ours, "nameless", &[], ExtendedKeyUsagePurpose::ServerAuth);
-    fails(greeted(&ours.trusted(), &serve(ours.door("nameless")).await).await, "it has no Subject Alternative Name");
+    write_third_party_certificate(&ours, "nameless", &[], ExtendedKeyUsagePurpose::ServerAuth);
+    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve(ours.door("nameless")).await).await, "it has no Subject Alternative Name");
     // Common mistakes are to serve the CA's certificate, or to trust the server's certificate as the CA.
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
-    fails(greeted(&ours.trusted(), &serve(ours.door("ca")).await).await, "that of a CA, which may only sign others");
+    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve(ours.door("ca")).await).await, "that of a CA, which may only sign others");
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
     assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
-    other_made(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
+    write_third_party_certificate(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
     let refused = Door::for_replicas(&ours.files("server")).unwrap_err().to_string();
     assert!(refused.contains("is not for client authentication"), "{refused}");
     // Otherwise a reload would use it for calls to the other replicas, which refuse it.
@@ -179,22 +179,22 @@ async fn what_other_programs_leave_out_of_certificates_is_named() {
 }
 
 #[tokio::test]
-async fn plain_text_and_tls_are_told_apart_in_both_directions() {
+async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
     let ours = Authority::new();
     ours.good("r");
-    fails(greeted(&ours.trusted(), &serve_http2().await).await, "it speaks plain text, not TLS");
+    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve_http2().await).await, "it speaks plain text, not TLS");
 
     // HTTP/2 and HTTP/1 clients are rejected in their own protocols, unless the port allows plaintext.
     let uri = serve(ours.door("r")).await;
-    let said = ask_plainly(&uri, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
-    assert_eq!(said[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS come first");
-    assert_eq!((said[12], usize::from(said[11])), (7, said.len() - 18), "GOAWAY, as long as it says");
-    assert!(String::from_utf8_lossy(&said).contains("this port takes TLS only"));
+    let response = send_plaintext(&uri, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+    assert_eq!(response[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS come first");
+    assert_eq!((response[12], usize::from(response[11])), (7, response.len() - 18), "GOAWAY, as long as it says");
+    assert!(String::from_utf8_lossy(&response).contains("this port takes TLS only"));
     for method in ["GET", "POST", "PUT", "PATCH", "PROPFIND"] {
-        let said = ask_plainly(&uri, format!("{method} / HTTP/1.1\r\n\r\n").as_bytes()).await;
-        let said = String::from_utf8_lossy(&said).into_owned();
-        assert!(said.starts_with("HTTP/1.1 400 ") && said.contains("this port takes TLS only"), "{method}: {said}");
-        assert!(said.ends_with("use an https:// address\n"), "{said}");
+        let response = send_plaintext(&uri, format!("{method} / HTTP/1.1\r\n\r\n").as_bytes()).await;
+        let response = String::from_utf8_lossy(&response).into_owned();
+        assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("this port takes TLS only"), "{method}: {response}");
+        assert!(response.ends_with("use an https:// address\n"), "{response}");
     }
 
     let both = ours.door("r").or_plain(true);
@@ -204,13 +204,13 @@ async fn plain_text_and_tls_are_told_apart_in_both_directions() {
     let mut greeting = [0; 2];
     plain.read_exact(&mut greeting).await.unwrap();
     assert_eq!((&greeting, both.plain_connections()), (b"hi", 1));
-    assert!(greeted(&ours.trusted(), &uri).await.unwrap().is_secure());
+    assert!(connect_and_read_greeting(&ours.trusted(), &uri).await.unwrap().is_secure());
     drop(plain);
-    soon(async || (both.plain_connections() == 0).then_some(())).await;
+    retry_until_some(async || (both.plain_connections() == 0).then_some(())).await;
 }
 
 #[tokio::test]
-async fn a_port_lets_go_of_a_client_that_it_refuses_once_that_was_told() {
+async fn plaintext_rejection_is_sent_before_take_returns() {
     let ours = Authority::new();
     ours.good("r");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -222,9 +222,9 @@ async fn a_port_lets_go_of_a_client_that_it_refuses_once_that_was_told() {
     // Read in a blocking way on the only thread, so that no background task can still be writing the response.
     let client = client.into_std().unwrap();
     client.set_nonblocking(false).unwrap();
-    client.set_read_timeout(Some(LONG)).unwrap();
-    let said = std::io::read_to_string(&client).unwrap();
-    assert!(said.contains("this port takes TLS only"), "{said}");
+    client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    let response = std::io::read_to_string(&client).unwrap();
+    assert!(response.contains("this port takes TLS only"), "{response}");
 }
 
 /// Serves plaintext HTTP/2. The server sends its SETTINGS frame immediately, as replicas of earlier releases do.
@@ -241,35 +241,35 @@ async fn serve_http2() -> Uri {
     uri
 }
 
-async fn ask_plainly(uri: &Uri, words: &[u8]) -> Vec<u8> {
+async fn send_plaintext(uri: &Uri, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
-    stream.write_all(words).await.unwrap();
-    let mut said = Vec::new();
-    tokio::time::timeout(LONG, stream.read_to_end(&mut said)).await.expect("in time").unwrap();
-    said
+    stream.write_all(request).await.unwrap();
+    let mut response = Vec::new();
+    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("in time").unwrap();
+    response
 }
 
 #[tokio::test]
-async fn replicas_take_only_replicas_of_their_cluster() {
+async fn peer_port_accepts_only_replicas_of_its_cluster() {
     let (ours, other) = (Authority::new(), Authority::new());
     ours.good("a");
     ours.good("b");
     ours.replica("foreign", &[], "replica.other.internal", Validity::days(1));
     other.good("c");
     let uri = serve(Door::for_replicas(&ours.files("a")).unwrap()).await;
-    assert!(greeted(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri).await.unwrap().is_secure());
-    fails(greeted(&ours.trusted(), &uri).await, "CertificateRequired");
+    assert!(connect_and_read_greeting(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri).await.unwrap().is_secure());
+    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &uri).await, "CertificateRequired");
 
     // With different CAs, neither side accepts the other. If the client trusts both CAs, the server still rejects it.
-    fails(greeted(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "not signed by a CA");
+    assert_fails_with(connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "not signed by a CA");
     let both = format!("{}{}", ours.ca.cert, other.ca.cert);
     fs::write(other.path("ca.pem"), both).unwrap();
-    fails(greeted(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "it does not accept");
+    assert_fails_with(connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "it does not accept");
 
     // A replica of another cluster is rejected even under the same CA.
     let foreign = ReplicaFiles { name: "replica.other.internal".to_owned(), ..ours.files("foreign") };
     let foreign = Dialer::to_replicas(&foreign, false).unwrap();
-    fails(greeted(&foreign, &uri).await, "not for replica.other.internal");
+    assert_fails_with(connect_and_read_greeting(&foreign, &uri).await, "not for replica.other.internal");
     let misnamed = Dialer::to_replicas(&ours.files("foreign"), false).unwrap_err().to_string();
     assert!(misnamed.contains("foreign.pem: its certificate is for"), "{misnamed}");
 
@@ -286,17 +286,17 @@ async fn replicas_take_only_replicas_of_their_cluster() {
 }
 
 #[tokio::test]
-async fn a_replica_that_may_speaks_plain_text_to_those_that_know_no_tls_and_to_no_other() {
+async fn falls_back_to_plaintext_only_for_peers_without_tls() {
     let (ours, other) = (Authority::new(), Authority::new());
     ours.good("a");
     other.good("c");
     let dialer = Dialer::to_replicas(&ours.files("a"), true).unwrap();
-    let plain = dialer.dial(serve_http2().await, LONG).await.unwrap();
+    let plain = dialer.dial(serve_http2().await, TEST_TIMEOUT).await.unwrap();
     assert!(!plain.is_secure());
     let uri = serve(Door::for_replicas(&other.files("c")).unwrap().or_plain(true)).await;
-    fails(greeted(&dialer, &uri).await, "not signed by a CA");
+    assert_fails_with(connect_and_read_greeting(&dialer, &uri).await, "not signed by a CA");
     let strict = Dialer::to_replicas(&ours.files("a"), false).unwrap();
-    fails(greeted(&strict, &serve_http2().await).await, "it speaks plain text");
+    assert_fails_with(connect_and_read_greeting(&strict, &serve_http2().await).await, "it speaks plain text");
 }
 
 #[tokio::test]
@@ -306,15 +306,15 @@ async fn an_agent_is_known_by_its_fingerprint() {
     let (own, other) = (text(make::agent().unwrap()), text(make::agent().unwrap()));
     let uri = serve(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let dialer = |text: &str| Dialer::to_certificate(make::fingerprint(name, text).unwrap());
-    assert!(greeted(&dialer(&own), &uri).await.unwrap().is_secure());
-    fails(greeted(&dialer(&other), &uri).await, "does not have the fingerprint that it announced");
+    assert!(connect_and_read_greeting(&dialer(&own), &uri).await.unwrap().is_secure());
+    assert_fails_with(connect_and_read_greeting(&dialer(&other), &uri).await, "does not have the fingerprint that it announced");
 }
 
 /// Keeps connecting for longer than the reload interval, and asserts that each connection succeeds.
 async fn keeps_connecting(client: &Dialer, uri: &Uri) {
     let until = Instant::now() + Duration::from_millis(1_100);
     while Instant::now() < until {
-        greeted(client, uri).await.unwrap();
+        connect_and_read_greeting(client, uri).await.unwrap();
     }
 }
 
@@ -322,11 +322,11 @@ async fn keeps_connecting(client: &Dialer, uri: &Uri) {
 async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_nothing() {
     let ours = Authority::new();
     let now = SystemTime::now();
-    ours.replica("r", &[], REPLICA_NAME, Validity { from: now - DAYS * 2, until: now - DAYS });
+    ours.replica("r", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
     let (client, uri) = (ours.trusted(), serve(ours.door("r")).await);
-    fails(greeted(&client, &uri).await, "expired");
+    assert_fails_with(connect_and_read_greeting(&client, &uri).await, "expired");
     ours.good("r");
-    let mut before = soon(async || greeted(&client, &uri).await.ok()).await;
+    let mut before = retry_until_some(async || connect_and_read_greeting(&client, &uri).await.ok()).await;
 
     // Install a key that does not match yet, as happens while the two files are being copied.
     ours.good("next");
@@ -335,38 +335,38 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
     fs::copy(ours.path("next.pem"), ours.path("r.pem")).unwrap();
     keeps_connecting(&client, &uri).await;
     // A certificate that is not valid yet must not replace the current one.
-    ours.replica("r", &[], REPLICA_NAME, Validity { from: now + DAYS, until: now + DAYS * 2 });
+    ours.replica("r", &[], REPLICA_NAME, Validity { from: now + THREE_DAYS, until: now + THREE_DAYS * 2 });
     keeps_connecting(&client, &uri).await;
     assert_open(&mut before).await;
 }
 
 #[tokio::test]
-async fn a_client_that_accepts_nobody_says_that_its_changed_ca_is_not_in_use() {
+async fn connection_error_mentions_failed_ca_reload() {
     let (ours, other) = (Authority::new(), Authority::new());
     other.good("r");
     let (client, uri) = (ours.trusted(), serve(other.door("r")).await);
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
-    let why = soon(async || greeted(&client, &uri).await.err().filter(|why| why.contains("not in use"))).await;
+    let why = retry_until_some(async || connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("not in use"))).await;
     assert!(why.contains("not signed by a CA that is trusted here; changed files"), "{why}");
     assert!(why.contains("ca.pem: line 1: this BEGIN line has no matching END line"), "{why}");
 }
 
 #[tokio::test]
-async fn a_ca_that_is_taken_back_ends_its_connections_and_one_that_is_added_does_not() {
+async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
     let (old, new) = (Authority::new(), Authority::new());
     old.good("a");
     old.good("b");
     new.good("b");
     let door = Door::for_replicas(&old.files("a")).unwrap();
     let uri = serve(door.clone()).await;
-    let mut first = greeted(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
+    let mut first = connect_and_read_greeting(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
 
     // First trust both CAs, and then give the server a certificate from the new one.
     let both = format!("{}{}", old.ca.cert, new.ca.cert);
     fs::write(old.path("ca.pem"), &both).unwrap();
     fs::write(new.path("ca.pem"), &both).unwrap();
     let dialer = Dialer::to_replicas(&new.files("b"), false).unwrap();
-    let _second = soon(async || greeted(&dialer, &uri).await.ok()).await;
+    let _second = retry_until_some(async || connect_and_read_greeting(&dialer, &uri).await.ok()).await;
     assert_open(&mut first).await;
 
     for end in ["pem", "key"] {
@@ -382,11 +382,11 @@ async fn a_ca_that_is_taken_back_ends_its_connections_and_one_that_is_added_does
             }
         }
     };
-    assert!(tokio::time::timeout(LONG, ended).await.expect("in time"));
+    assert!(tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("in time"));
 }
 
 #[test]
-fn what_is_made_is_described_and_checked() {
+fn describes_and_checks_generated_certificates() {
     let ours = Authority::new();
     ours.replica("r", &["r1.example", "10.0.0.1"], REPLICA_NAME, Validity::days(99));
     let path = ours.path("r.pem");

@@ -7,19 +7,19 @@ use super::*;
 use crate::raft::types::StoreId;
 
 /// An upper bound on the number of changes that any of these clusters needs.
-const STEPS: usize = 20;
+const MAX_STEPS: usize = 20;
 
 /// The condition of a member. The first member is the leader and is always healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Condition {
-    Well,
+    Healthy,
     /// The member does not respond.
     Silent,
     /// The member does not respond, and an empty replica has taken its address.
     Lost,
 }
 
-const CONDITIONS: [Condition; 3] = [Condition::Well, Condition::Silent, Condition::Lost];
+const CONDITIONS: [Condition; 3] = [Condition::Healthy, Condition::Silent, Condition::Lost];
 
 fn member(id: ReplicaId) -> Member {
     Member { peer: format!("p{id}:1"), client: String::new(), store_id: StoreId(id.into()) }
@@ -30,10 +30,10 @@ fn successor(id: ReplicaId) -> Member {
     Member { store_id: StoreId(u128::from(id) + 1_000), ..member(id) }
 }
 
-fn progress(id: ReplicaId, is_well: bool) -> Progress {
-    let silent_for = if is_well { Duration::ZERO } else { limits::REPLACE_AFTER };
+fn progress(id: ReplicaId, is_healthy: bool) -> Progress {
+    let silent_for = if is_healthy { Duration::ZERO } else { limits::REPLACE_AFTER };
     let peer = member(id).peer;
-    Progress { peer, answers: is_well, silent_for, behind: 0, was_in_step: is_well, caught_up: is_well }
+    Progress { peer, answers: is_healthy, silent_for, behind: 0, was_in_step: is_healthy, caught_up: is_healthy }
 }
 
 /// A model of a cluster to which membership changes are applied.
@@ -54,7 +54,7 @@ impl Model {
         Model {
             configs: vec![ids().take(voters).collect()],
             nodes: ids().map(|id| (id, member(id))).collect(),
-            progress: ids().zip(conditions).map(|(id, is)| (id, progress(id, *is == Condition::Well))).collect(),
+            progress: ids().zip(conditions).map(|(id, is)| (id, progress(id, *is == Condition::Healthy))).collect(),
             waiting: lost.map(|(id, _)| successor(id)).collect(),
             next: 1_001,
         }
@@ -78,7 +78,7 @@ impl Model {
     }
 
     /// Applies both entries of `change`. A new learner catches up immediately.
-    fn make(&mut self, change: Change) {
+    fn apply(&mut self, change: Change) {
         let mut voters = self.voters().clone();
         match change {
             Change::Finish => {}
@@ -116,7 +116,7 @@ fn clusters() -> Vec<Model> {
     for size in 1..=5_u32 {
         for number in 0..3_usize.pow(size - 1) {
             let others = (0..size - 1).map(|place| CONDITIONS[number / 3_usize.pow(place) % 3]);
-            let conditions: Vec<Condition> = std::iter::once(Condition::Well).chain(others).collect();
+            let conditions: Vec<Condition> = std::iter::once(Condition::Healthy).chain(others).collect();
             found.extend((1..=conditions.len()).map(|voters| Model::new(voters, &conditions)));
         }
     }
@@ -126,108 +126,108 @@ fn clusters() -> Vec<Model> {
 }
 
 #[test]
-fn every_cluster_comes_to_rest_with_its_size_and_without_a_moment_at_risk() {
-    for begun in clusters() {
-        let (mut cluster, mut steps) = (begun.clone(), 0);
+fn every_cluster_converges_without_changing_size_or_losing_quorum() {
+    for initial in clusters() {
+        let (mut cluster, mut steps) = (initial.clone(), 0);
         while let Some(change) = cluster.plan() {
             let before = spare(cluster.voters(), &cluster.progress);
             let promotes = matches!(change, Change::Promote(_));
-            cluster.make(change);
+            cluster.apply(change);
             let after = spare(cluster.voters(), &cluster.progress);
-            assert!(after.is_some(), "a majority must be in step: {begun:?}\n{cluster:?}");
-            assert!(!promotes || after >= before, "a promotion makes it no weaker: {begun:?}\n{cluster:?}");
-            assert_eq!(cluster.nodes.len(), begun.nodes.len(), "only a command changes the size: {begun:?}");
+            assert!(after.is_some(), "a majority must be in step: {initial:?}\n{cluster:?}");
+            assert!(!promotes || after >= before, "a promotion makes it no weaker: {initial:?}\n{cluster:?}");
+            assert_eq!(cluster.nodes.len(), initial.nodes.len(), "only a command changes the size: {initial:?}");
             steps += 1;
-            assert!(steps < STEPS, "it does not end: {begun:?}\n{cluster:?}");
+            assert!(steps < MAX_STEPS, "it does not end: {initial:?}\n{cluster:?}");
         }
-        assert_eq!(cluster.waiting, [], "each lost member is replaced: {begun:?}\n{cluster:?}");
+        assert_eq!(cluster.waiting, [], "each lost member is replaced: {initial:?}\n{cluster:?}");
         // One up-to-date learner may remain if another is unresponsive and promoting it would make the number of voters
         // even.
         let learners: Vec<_> = cluster.nodes.keys().copied().filter(|id| !cluster.voters().contains(id)).collect();
         let (ready, silent): (Vec<u64>, Vec<u64>) = learners.iter().partition(|id| cluster.progress[*id].is_in_step());
         let rests = ready.is_empty() || (ready.len() == 1 && !silent.is_empty() && cluster.voters().len() % 2 == 1);
-        assert!(rests, "a learner in step has no vote: {begun:?}\n{cluster:?}");
+        assert!(rests, "a learner in step has no vote: {initial:?}\n{cluster:?}");
     }
 }
 
 #[test]
-fn what_a_dead_leader_left_joint_is_finished_first() {
-    for begun in clusters() {
-        for removed in begun.voters().clone() {
-            let next = begun.voters() - &BTreeSet::from([removed]);
-            let joint = Model { configs: vec![begun.voters().clone(), next.clone()], ..begun.clone() };
+fn joint_membership_is_finished_first() {
+    for initial in clusters() {
+        for removed in initial.voters().clone() {
+            let next = initial.voters() - &BTreeSet::from([removed]);
+            let joint = Model { configs: vec![initial.voters().clone(), next.clone()], ..initial.clone() };
             if next.is_empty() || !joint.has_quorum() {
                 continue;
             }
             assert_eq!(joint.plan(), Some(Change::Finish), "{joint:?}");
             let mut finished = joint.clone();
-            finished.make(Change::Finish);
+            finished.apply(Change::Finish);
             assert_eq!((finished.configs, finished.nodes.contains_key(&removed)), (vec![next], false));
         }
     }
 }
 
 #[test]
-fn a_removal_leaves_a_majority_or_names_who_has_to_go_first() {
+fn removal_keeps_a_majority_or_names_the_voters_to_remove_first() {
     let mut refused = 0;
-    for begun in clusters() {
-        for id in begun.nodes.keys().copied() {
-            match removal(begun.voters(), &begun.progress, id) {
+    for initial in clusters() {
+        for id in initial.nodes.keys().copied() {
+            match removal(initial.voters(), &initial.progress, id) {
                 Ok(change) => {
-                    let mut left = begun.clone();
-                    left.make(change);
-                    assert!(left.has_quorum() && !left.nodes.contains_key(&id), "{id}: {begun:?}");
+                    let mut left = initial.clone();
+                    left.apply(change);
+                    assert!(left.has_quorum() && !left.nodes.contains_key(&id), "{id}: {initial:?}");
                 }
                 Err(risk) => {
                     refused += 1;
                     for silent in &risk.silent {
-                        let first = removal(begun.voters(), &begun.progress, *silent);
-                        assert_eq!(first, Ok(Change::Remove(*silent)), "{id}: {begun:?}");
+                        let first = removal(initial.voters(), &initial.progress, *silent);
+                        assert_eq!(first, Ok(Change::Remove(*silent)), "{id}: {initial:?}");
                     }
-                    assert_eq!(risk.silent.is_empty(), begun.voters().len() == 1, "{id}: {begun:?}");
+                    assert_eq!(risk.silent.is_empty(), initial.voters().len() == 1, "{id}: {initial:?}");
                 }
             }
         }
     }
     assert!(refused > 0);
-    let well = Condition::Well;
-    let three = Model::new(3, &[well, well, Condition::Silent]);
+    let healthy = Condition::Healthy;
+    let three = Model::new(3, &[healthy, healthy, Condition::Silent]);
     let risk = removal(three.voters(), &three.progress, 2).unwrap_err();
     assert!(risk.to_string().contains("remove replica 3 first"), "{risk}");
 }
 
 #[test]
-fn one_becomes_three_in_one_change() {
-    let well = Condition::Well;
+fn grows_from_one_voter_to_three_in_one_change() {
+    let healthy = Condition::Healthy;
     let promoted = |conditions: &[Condition]| Model::new(1, conditions).plan();
-    assert_eq!(promoted(&[well, well, well]), Some(Change::Promote([2, 3].into())));
-    assert_eq!(promoted(&[well, well, Condition::Silent]), None, "both of two would be needed");
-    assert_eq!(promoted(&[well, well]), Some(Change::Promote([2].into())), "no further replica comes");
-    let mut seen_once = Model::new(1, &[well, well]);
+    assert_eq!(promoted(&[healthy, healthy, healthy]), Some(Change::Promote([2, 3].into())));
+    assert_eq!(promoted(&[healthy, healthy, Condition::Silent]), None, "both of two would be needed");
+    assert_eq!(promoted(&[healthy, healthy]), Some(Change::Promote([2].into())), "no further replica comes");
+    let mut seen_once = Model::new(1, &[healthy, healthy]);
     seen_once.progress.get_mut(&2).unwrap().was_in_step = false;
     assert_eq!(seen_once.plan(), None);
 }
 
 #[test]
-fn a_learner_without_entries_is_in_step_with_no_log_however_short() {
+fn learner_without_entries_is_never_promoted() {
     let log = LogEnds { purged: 0, last: 900 };
     assert_eq!((behind(log, Some(890)), behind(log, Some(0)), behind(log, None)), (10, u64::MAX, u64::MAX));
     let learns = |progress: Progress| {
-        let mut cluster = Model::new(1, &[Condition::Well, Condition::Well]);
+        let mut cluster = Model::new(1, &[Condition::Healthy, Condition::Healthy]);
         cluster.progress.insert(2, progress);
         cluster.plan()
     };
-    let well = progress(2, true);
-    assert_eq!(learns(Progress { behind: 10, ..well.clone() }), Some(Change::Promote([2].into())));
-    assert_eq!(learns(Progress { behind: behind(log, None), ..well.clone() }), None);
-    assert_eq!(learns(Progress { behind: 10, caught_up: false, ..well }), None, "entries may not reach it any more");
+    let healthy = progress(2, true);
+    assert_eq!(learns(Progress { behind: 10, ..healthy.clone() }), Some(Change::Promote([2].into())));
+    assert_eq!(learns(Progress { behind: behind(log, None), ..healthy.clone() }), None);
+    assert_eq!(learns(Progress { behind: 10, caught_up: false, ..healthy }), None, "entries may not reach it any more");
 }
 
 #[test]
-fn a_member_that_needs_a_snapshot_is_not_in_step_however_few_entries_it_lacks() {
+fn member_that_needs_a_snapshot_counts_as_lagging() {
     let log = LogEnds { purged: 860, last: 900 };
     assert_eq!((behind(log, Some(860)), behind(log, Some(859))), (40, u64::MAX));
-    let mut cluster = Model::new(3, &[Condition::Well, Condition::Well, Condition::Well]);
+    let mut cluster = Model::new(3, &[Condition::Healthy, Condition::Healthy, Condition::Healthy]);
     assert_eq!(spare(cluster.voters(), &cluster.progress), Some(1), "any of them may be restarted");
     cluster.progress.get_mut(&3).unwrap().behind = behind(log, Some(859));
     assert_eq!(spare(cluster.voters(), &cluster.progress), Some(0), "the other two are needed");
@@ -235,7 +235,7 @@ fn a_member_that_needs_a_snapshot_is_not_in_step_however_few_entries_it_lacks() 
 
 #[test]
 fn only_a_process_at_the_members_own_address_replaces_it() {
-    let mut cluster = Model::new(3, &[Condition::Well, Condition::Well, Condition::Lost]);
+    let mut cluster = Model::new(3, &[Condition::Healthy, Condition::Healthy, Condition::Lost]);
     let newcomer = successor(3);
     let replaced = Some(Change::Admit { newcomer: newcomer.clone(), lost: Some(3) });
     assert_eq!(cluster.plan(), replaced);

@@ -24,10 +24,10 @@ use crate::raft::types::Member;
 use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink, StartError, Timing};
 
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The port offset of a replica that has moved on its own. Proxies use the same offset.
-pub(super) const AWAY: u16 = 6;
+pub(super) const MOVED_PORT_OFFSET: u16 = 6;
 
 /// A sink that records what a replica publishes.
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ pub(super) struct Cluster {
     /// An offset that is added to all ports, to simulate moving the whole cluster.
     pub(super) moved_by: u16,
     /// A replica that has moved to another port, which only its own settings mention.
-    pub(super) away: Option<u64>,
+    pub(super) moved_replica: Option<u64>,
     /// Whether the settings list the other replicas under a different host name than they advertise.
     pub(super) listed_by_name: bool,
     /// The temporary directory and ports, if this cluster owns them.
@@ -87,21 +87,21 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Creates a cluster of three replicas without starting any.
     pub(super) fn new(snapshot_threshold: u64) -> Cluster {
-        let (folder, ports) = (TempDir::new().unwrap(), Ports::take());
-        let cluster = Cluster::at(folder.path(), ports.first(), snapshot_threshold);
-        Cluster { _own: Some((folder, ports)), ..cluster }
+        let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
+        let cluster = Cluster::at(directory.path(), ports.first(), snapshot_threshold);
+        Cluster { _own: Some((directory, ports)), ..cluster }
     }
 
     /// Creates a cluster that uses a directory and ports owned by the caller.
     pub(super) fn at(root: &Path, first_port: u16, snapshot_threshold: u64) -> Cluster {
         let (nodes, recorders) = (BTreeMap::new(), BTreeMap::new());
-        let (root, moved_by, away) = (root.to_owned(), 0, None);
+        let (root, moved_by, moved_replica) = (root.to_owned(), 0, None);
         Cluster {
             root,
             size: 3,
             first_port,
             moved_by,
-            away,
+            moved_replica,
             listed_by_name: false,
             _own: None,
             snapshot_threshold,
@@ -135,7 +135,7 @@ impl Cluster {
     pub(super) async fn add_proxies(&mut self) {
         for id in 1..=self.size {
             let target = self.settings(id).peer_listen;
-            let address = SocketAddr::new(target.ip(), target.port() + AWAY);
+            let address = SocketAddr::new(target.ip(), target.port() + MOVED_PORT_OFFSET);
             self.proxies.insert(id, Proxy::start(address, target).await);
         }
     }
@@ -147,7 +147,7 @@ impl Cluster {
 
     pub(super) fn settings(&self, id: u64) -> NodeSettings {
         let address = |other: u64| {
-            let by = if other == id && self.away == Some(id) { AWAY } else { self.moved_by };
+            let by = if other == id && self.moved_replica == Some(id) { MOVED_PORT_OFFSET } else { self.moved_by };
             SocketAddr::from(([127, 0, 0, 1], self.first_port + by + u16::try_from(other).unwrap()))
         };
         let own = u16::try_from(id).unwrap();
@@ -188,7 +188,7 @@ impl Cluster {
     pub(super) async fn start(&mut self, ids: &[u64]) {
         let starts: Vec<_> = ids.iter().map(|id| (*id, tokio::spawn(self.starting(*id)))).collect();
         for (id, start) in starts {
-            let node = tokio::time::timeout(PATIENCE, start).await.expect("starts in time").unwrap().unwrap();
+            let node = tokio::time::timeout(TEST_TIMEOUT, start).await.expect("starts in time").unwrap().unwrap();
             self.nodes.insert(id, node);
         }
     }
@@ -206,18 +206,18 @@ impl Cluster {
     pub(super) async fn join(&mut self) -> u64 {
         let (id, member) = self.newcomer();
         let starting = tokio::spawn(self.starting(id));
-        self.by_leader(async |raft| raft.add_learner(id, member.clone(), true).await).await;
+        self.retry_on_leader(async |raft| raft.add_learner(id, member.clone(), true).await).await;
         let voters: BTreeSet<_> = (1..=id).collect();
-        self.by_leader(async |raft| raft.change_membership(voters.clone(), false).await).await;
-        let node = tokio::time::timeout(PATIENCE, starting).await.expect("it starts in time").unwrap().unwrap();
+        self.retry_on_leader(async |raft| raft.change_membership(voters.clone(), false).await).await;
+        let node = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("it starts in time").unwrap().unwrap();
         self.nodes.insert(id, node);
         id
     }
 
     /// Runs `ask` on the leader, retrying on errors. On a busy machine, the leader may not have heard from its
     /// followers in time.
-    pub(super) async fn by_leader<T, E: Display>(&self, ask: impl AsyncFn(&Raft) -> Result<T, E>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) async fn retry_on_leader<T, E: Display>(&self, ask: impl AsyncFn(&Raft) -> Result<T, E>) -> T {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             let leader = self.nodes[&self.leader().await].clone();
             match ask(leader.raft()).await {
@@ -261,27 +261,27 @@ impl Cluster {
     }
 
     /// Waits until all running replicas have applied `revision` and have the same digest there.
-    pub(super) async fn agree(&self, revision: Revision) {
-        let mut stands = BTreeMap::new();
-        let agreed = in_time(|| {
-            stands = self.nodes.iter().map(|(id, node)| (*id, node.status().own)).collect();
-            let first = stands.values().next().expect("one runs");
-            stands.values().all(|own| own.applied >= revision.0)
-                && stands.values().all(|own| own.applied == first.applied && own.digest == first.digest)
+    pub(super) async fn wait_for_agreement(&self, revision: Revision) {
+        let mut statuses = BTreeMap::new();
+        let agreed = holds_within_timeout(|| {
+            statuses = self.nodes.iter().map(|(id, node)| (*id, node.status().own)).collect();
+            let first = statuses.values().next().expect("one runs");
+            statuses.values().all(|own| own.applied >= revision.0)
+                && statuses.values().all(|own| own.applied == first.applied && own.digest == first.digest)
         })
         .await;
-        assert!(agreed, "not at one entry from {revision} on, with one digest: {stands:#?}");
+        assert!(agreed, "not at one entry from {revision} on, with one digest: {statuses:#?}");
     }
 }
 
 /// Polls until `condition` holds.
 pub(super) async fn eventually(what: &str, condition: impl FnMut() -> bool) {
-    assert!(in_time(condition).await, "not in time: {what}");
+    assert!(holds_within_timeout(condition).await, "not in time: {what}");
 }
 
 /// Polls `condition`, and returns `true` if it holds before the test timeout.
-async fn in_time(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+async fn holds_within_timeout(mut condition: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
         if Instant::now() > deadline {
             return false;
@@ -299,7 +299,7 @@ pub(super) async fn propose(node: &Node, command: Command) -> Proposed {
 
 /// Proposes `command` repeatedly until it is committed. Use this in tests that only need log entries.
 pub(super) async fn commit(node: &Node, command: Command) -> Committed {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         match propose(node, command.clone()).await {
             Ok(committed) => return committed,

@@ -21,21 +21,21 @@ use crate::failpoint;
 use crate::raft::Node;
 
 /// The failpoint name prefixes, with one list for each of the crash tests below.
-const BEGIN: &[&str] = &["identity.", "bootstrap."];
-const WRITE: &[&str] = &["propose.", "state.apply."];
-const BUILD: &[&str] = &["state.snapshot."];
-const SEND: &[&str] = &["net."];
-const INSTALL: &[&str] = &["state.install."];
+const STARTUP_FAILPOINTS: &[&str] = &["identity.", "bootstrap."];
+const WRITE_FAILPOINTS: &[&str] = &["propose.", "state.apply."];
+const SNAPSHOT_BUILD_FAILPOINTS: &[&str] = &["state.snapshot."];
+const SNAPSHOT_SEND_FAILPOINTS: &[&str] = &["net."];
+const SNAPSHOT_INSTALL_FAILPOINTS: &[&str] = &["state.install."];
 /// The failpoints that no test here crashes at, each with the reason.
-const SPARED: &[(&str, &str)] = &[
+const EXEMPT_FAILPOINTS: &[(&str, &str)] = &[
     ("clock.leap", "it is passed at every tick, between writes: a death there is one by kill -9 at any moment"),
     ("members.joint", "the members do not change in these suites; the cluster tests die there"),
     ("report.before_propose", "services are not in these suites; the cluster tests and the chaos harness die there"),
 ];
 
 const SIGABRT: i32 = 6;
-const FOLDER: &str = "REMUDA_TEST_CRASH_FOLDER";
-const PORT: &str = "REMUDA_TEST_CRASH_PORT";
+const DIRECTORY_VAR: &str = "REMUDA_TEST_CRASH_FOLDER";
+const PORT_VAR: &str = "REMUDA_TEST_CRASH_PORT";
 
 /// Writes `entries` entries, and appends each acknowledged revision to `file` immediately.
 async fn write(cluster: &Cluster, entries: usize, file: &Path) {
@@ -58,14 +58,14 @@ fn acknowledged(file: &Path) -> Revision {
 #[test]
 #[ignore = "run by the tests of this file, in a process of its own"]
 fn child() {
-    let Some(folder) = std::env::var_os(FOLDER) else { return };
-    let (folder, port) = (Path::new(&folder), std::env::var(PORT).unwrap().parse().unwrap());
-    let file = folder.join("acknowledged");
+    let Some(directory) = std::env::var_os(DIRECTORY_VAR) else { return };
+    let (directory, port) = (Path::new(&directory), std::env::var(PORT_VAR).unwrap().parse().unwrap());
+    let file = directory.join("acknowledged");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let mut cluster = Cluster::at(folder, port, 100);
+        let mut cluster = Cluster::at(directory, port, 100);
         cluster.start(&[1, 2, 3]).await;
-        cluster.agree(acknowledged(&file)).await;
+        cluster.wait_for_agreement(acknowledged(&file)).await;
         write(&cluster, 20, &file).await;
         let behind = cluster.follower().await;
         cluster.kill(behind).await;
@@ -76,9 +76,9 @@ fn child() {
         eventually("the log no longer has what the follower lacks", || purged(&leader) > before).await;
         cluster.start(&[behind]).await;
         write(&cluster, 1, &file).await;
-        cluster.agree(acknowledged(&file)).await;
+        cluster.wait_for_agreement(acknowledged(&file)).await;
     });
-    fs::write(folder.join("finished"), "").unwrap();
+    fs::write(directory.join("finished"), "").unwrap();
 }
 
 /// Returns the last index that `node` has purged from its log.
@@ -86,46 +86,46 @@ fn purged(node: &Node) -> u64 {
     node.inner.raft.metrics().borrow_watched().purged.map_or(0, |id| id.index)
 }
 
-fn run(folder: &Path, port: u16, failpoints: &str) -> ExitStatus {
+fn run(directory: &Path, port: u16, failpoints: &str) -> ExitStatus {
     let mut process = Process::new(std::env::current_exe().unwrap());
     process.args(["raft::tests::crash::child", "--exact", "--ignored", "--nocapture"]);
-    process.env(FOLDER, folder).env(PORT, port.to_string());
-    process.env("REMUDA_FAILPOINTS", failpoints).env("REMUDA_FAILPOINT_MARKS", folder.join("marks"));
-    let said = File::create(folder.join("said")).unwrap();
-    process.stdout(Stdio::null()).stderr(said).status().unwrap()
+    process.env(DIRECTORY_VAR, directory).env(PORT_VAR, port.to_string());
+    process.env("REMUDA_FAILPOINTS", failpoints).env("REMUDA_FAILPOINT_MARKS", directory.join("marks"));
+    let stderr = File::create(directory.join("said")).unwrap();
+    process.stdout(Stdio::null()).stderr(stderr).status().unwrap()
 }
 
 /// Asserts that the child finished its script, and shows its standard error otherwise.
-fn finished(folder: &Path, status: ExitStatus, what: &str) {
-    let said = fs::read(folder.join("said")).unwrap();
-    let done = status.success() && folder.join("finished").exists();
-    assert!(done, "{what}: {status:?}: {}", String::from_utf8_lossy(&said));
+fn assert_finished(directory: &Path, status: ExitStatus, what: &str) {
+    let stderr = fs::read(directory.join("said")).unwrap();
+    let done = status.success() && directory.join("finished").exists();
+    assert!(done, "{what}: {status:?}: {}", String::from_utf8_lossy(&stderr));
 }
 
 fn die_at(name: &str, hit: u64) {
-    let (folder, ports) = (TempDir::new().unwrap(), Ports::take());
+    let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
     let what = format!("{name}=abort*{hit}");
-    let status = run(folder.path(), ports.first(), &what);
+    let status = run(directory.path(), ports.first(), &what);
     assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process dies there, not {status:?}");
-    let marks = fs::read_to_string(folder.path().join("marks")).unwrap();
+    let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
     assert!(marks.lines().count() == 1 && marks.starts_with(&format!("{name} abort ")), "{what}: hit once: {marks}");
-    assert!(!folder.path().join("finished").exists(), "{what}");
-    let held = acknowledged(&folder.path().join("acknowledged"));
-    let status = run(folder.path(), ports.first(), "");
-    finished(folder.path(), status, &format!("{what}: after {held}"));
+    assert!(!directory.path().join("finished").exists(), "{what}");
+    let held = acknowledged(&directory.path().join("acknowledged"));
+    let status = run(directory.path(), ports.first(), "");
+    assert_finished(directory.path(), status, &format!("{what}: after {held}"));
 }
 
 #[test]
-fn every_place_of_a_replica_is_died_at_or_spared_for_a_reason() {
+fn every_server_failpoint_is_tested_or_exempt() {
     let prefixes =
-        || [BEGIN, WRITE, BUILD, SEND, INSTALL].concat().into_iter().chain([crate::raft::log::tests::crash::PLACES]);
+        || [STARTUP_FAILPOINTS, WRITE_FAILPOINTS, SNAPSHOT_BUILD_FAILPOINTS, SNAPSHOT_SEND_FAILPOINTS, SNAPSHOT_INSTALL_FAILPOINTS].concat().into_iter().chain([crate::raft::log::tests::crash::FAILPOINT_PREFIX]);
     for place in failpoint::places::SERVER {
         let suites = prefixes().filter(|prefix| place.starts_with(prefix)).count();
-        let spared = SPARED.iter().filter(|(name, _)| name == place).count();
+        let spared = EXEMPT_FAILPOINTS.iter().filter(|(name, _)| name == place).count();
         assert_eq!(suites + spared, 1, "{place}: {suites} suites, spared {spared} times");
     }
     let known = |name: &str| failpoint::places::SERVER.contains(&name);
-    assert!(SPARED.iter().all(|(name, why)| known(name) && !why.is_empty()), "{SPARED:?}");
+    assert!(EXEMPT_FAILPOINTS.iter().all(|(name, why)| known(name) && !why.is_empty()), "{EXEMPT_FAILPOINTS:?}");
 }
 
 fn names(prefixes: &[&str]) -> Vec<&'static str> {
@@ -136,38 +136,38 @@ fn names(prefixes: &[&str]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_death_while_the_folder_is_made_or_the_cluster_begins_is_repaired() {
-    names(BEGIN).into_iter().for_each(|name| die_at(name, 1));
+fn recovers_from_a_crash_during_first_startup() {
+    names(STARTUP_FAILPOINTS).into_iter().for_each(|name| die_at(name, 1));
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_a_death_around_proposing_and_applying() {
-    for name in names(WRITE) {
+fn crash_while_proposing_or_applying_loses_nothing() {
+    for name in names(WRITE_FAILPOINTS) {
         // Rows are written only once a second, so their failpoints are hit far less often.
         die_at(name, if name.starts_with("state.apply.") { 4 } else { 40 });
     }
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_a_death_while_a_snapshot_is_built() {
-    names(BUILD).into_iter().for_each(|name| die_at(name, 1));
+fn crash_while_building_a_snapshot_loses_nothing() {
+    names(SNAPSHOT_BUILD_FAILPOINTS).into_iter().for_each(|name| die_at(name, 1));
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_a_death_while_a_snapshot_is_sent() {
-    names(SEND).into_iter().for_each(|name| die_at(name, 1));
+fn crash_while_sending_a_snapshot_loses_nothing() {
+    names(SNAPSHOT_SEND_FAILPOINTS).into_iter().for_each(|name| die_at(name, 1));
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_a_death_while_a_snapshot_is_installed() {
-    names(INSTALL).into_iter().for_each(|name| die_at(name, 1));
+fn crash_while_installing_a_snapshot_loses_nothing() {
+    names(SNAPSHOT_INSTALL_FAILPOINTS).into_iter().for_each(|name| die_at(name, 1));
 }
 
 #[test]
-fn an_installation_may_take_longer_than_a_stall() {
-    let (folder, ports) = (TempDir::new().unwrap(), Ports::take());
-    let status = run(folder.path(), ports.first(), "state.install.before_keep=sleep(8000)*1");
-    let marks = fs::read_to_string(folder.path().join("marks")).unwrap();
+fn slow_snapshot_installation_is_not_treated_as_a_stall() {
+    let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
+    let status = run(directory.path(), ports.first(), "state.install.before_keep=sleep(8000)*1");
+    let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
     assert_eq!(marks.lines().count(), 1, "one installation was long: {marks}");
-    finished(folder.path(), status, "all of it");
+    assert_finished(directory.path(), status, "all of it");
 }

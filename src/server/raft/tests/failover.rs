@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::Command;
 
-use super::cluster::{Cluster, PATIENCE, commit, eventually, propose};
+use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually, propose};
 use crate::raft::propose::ProposeError;
 use crate::raft::{Node, ReadError, Timing};
 
@@ -43,7 +43,7 @@ async fn start(size: u64, behind_proxies: bool) -> Cluster {
 /// Commits an entry and waits until every running replica has it, which shows that the leader is connected to all of them.
 async fn replicate(cluster: &Cluster) {
     let committed = commit(&cluster.nodes[&cluster.leader().await], Command::Tick).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
 }
 
 fn term(node: &Node) -> u64 {
@@ -109,7 +109,7 @@ async fn the_survivor_with_the_longest_log_takes_over_and_requests_wait_for_it()
             }
         };
         let read = async {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TEST_TIMEOUT;
             loop {
                 match node.read_index(deadline).await {
                     Err(ReadError::NoLeader { .. }) => {}
@@ -122,7 +122,7 @@ async fn the_survivor_with_the_longest_log_takes_over_and_requests_wait_for_it()
     let mut requests = std::pin::pin!(futures_util::future::join_all(requests));
     assert!(futures_util::poll!(&mut requests).is_pending());
     cluster.proxy(behind).accept().await;
-    for (committed, read) in tokio::time::timeout(PATIENCE, requests).await.expect("a leader is elected") {
+    for (committed, read) in tokio::time::timeout(TEST_TIMEOUT, requests).await.expect("a leader is elected") {
         assert_eq!(committed.term, before + 1);
         assert!(read >= written.revision);
     }

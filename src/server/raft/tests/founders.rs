@@ -5,17 +5,17 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, PATIENCE, Recorder};
+use super::cluster::{Cluster, TEST_TIMEOUT, Recorder};
 use crate::raft::Hooks;
 use crate::raft::data_dir::DataDir;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_founder_waits_where_the_others_were_replaced() {
+async fn empty_founder_waits_if_the_other_founders_were_removed() {
     let mut cluster = Cluster::new(10_000);
     let mut starts = JoinSet::new();
     for replaced in [2, 3] {
-        let folder = DataDir::open(&cluster.data_dir(replaced), Some(replaced)).unwrap();
-        drop(folder.start_anew(Some(replaced)).unwrap());
+        let data_dir = DataDir::open(&cluster.data_dir(replaced), Some(replaced)).unwrap();
+        drop(data_dir.start_anew(Some(replaced)).unwrap());
         starts.spawn(cluster.starting(replaced));
     }
     let (progress, mut shown) = watch::channel(String::new());
@@ -23,6 +23,6 @@ async fn an_empty_founder_waits_where_the_others_were_replaced() {
     let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress };
     starts.spawn(crate::start_node(cluster.settings(1), hooks));
     let waits = shown.wait_for(|reason| reason.contains("was removed from a cluster that may still be running"));
-    tokio::time::timeout(PATIENCE, waits).await.expect("it says why it waits").expect("it forms no cluster");
+    tokio::time::timeout(TEST_TIMEOUT, waits).await.expect("it says why it waits").expect("it forms no cluster");
     starts.shutdown().await;
 }

@@ -16,7 +16,7 @@ use crate::raft::types::{Identity, StoreId};
 use crate::serve::cancelled_calls;
 
 #[tokio::test]
-async fn calls_that_were_given_up_take_no_other_along() {
+async fn cancelled_calls_do_not_close_the_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap();
     let identity = Identity { replica: 1, store: StoreId(11) };

@@ -9,7 +9,7 @@ use remuda_transport::Door;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use super::cluster::{Cluster, PATIENCE, Recorder, commit};
+use super::cluster::{Cluster, TEST_TIMEOUT, Recorder, commit};
 use crate::raft::introduction::Introduction;
 use crate::raft::net::service::Service;
 use crate::raft::node::Slot;
@@ -30,7 +30,7 @@ async fn add(cluster: &Cluster, endpoint: &str) -> Result<Vec<ReplicaId>, Member
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_to_be_added_may_still_be_starting() {
+async fn add_retries_a_replica_that_is_still_starting() {
     let cluster = Cluster::started(10_000).await;
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let newcomer = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -38,13 +38,13 @@ async fn a_replica_that_is_to_be_added_may_still_be_starting() {
     let adding = tokio::spawn(async move { leader.add_replicas(&[endpoint]).await });
     for _ in 0..2 {
         // Drop the connection without responding, like a replica that has not started yet.
-        drop(tokio::time::timeout(PATIENCE, newcomer.accept()).await.expect("it is asked again").unwrap());
+        drop(tokio::time::timeout(TEST_TIMEOUT, newcomer.accept()).await.expect("it is asked again").unwrap());
     }
     adding.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_one_that_has() {
+async fn starting_replica_is_not_reported_as_having_data() {
     let cluster = Cluster::started(10_000).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
@@ -62,7 +62,7 @@ async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_not_where_it_says_is_reached_where_it_was_found() {
+async fn adds_replica_with_a_wrong_advertised_address() {
     let cluster = Cluster::started(10_000).await;
     let mut settings = cluster.settings(4);
     settings.replica_id = None;
@@ -76,10 +76,10 @@ async fn a_replica_that_is_not_where_it_says_is_reached_where_it_was_found() {
     let admitted = loop {
         match add(&cluster, &endpoint).await {
             Ok(admitted) => break admitted,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TEST_TIMEOUT, "{error}"),
         }
     };
-    let newcomer = tokio::time::timeout(PATIENCE, starting).await.expect("the leader finds it").unwrap().unwrap();
+    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("the leader finds it").unwrap().unwrap();
     assert_eq!(admitted, [newcomer.replica_id()]);
 }
 
@@ -95,7 +95,7 @@ async fn a_leader_that_joined_while_a_follower_was_down_catches_it_up() {
     let written = commit(&cluster.nodes[&joined], Command::Tick).await;
     // This follower's log does not list the new leader as a member yet.
     cluster.start(&[behind]).await;
-    cluster.agree(written.revision).await;
+    cluster.wait_for_agreement(written.revision).await;
     for (id, node) in &cluster.nodes {
         let voters = node.read(|state| state.group().voters.clone());
         assert_eq!(voters, [1, 2, 3, joined].map(ReplicaId).into(), "who compares digests, as replica {id} has it");

@@ -18,7 +18,7 @@ use crate::raft::state::folder::Folder;
 use crate::raft::state::{Shared, StateMachine};
 use crate::raft::types::{Entry, TypeConfig, log_id};
 
-struct Fresh;
+struct FreshStoreBuilder;
 
 /// Keeps the temporary data directory alive while the stores use it.
 pub(in crate::raft) struct Guard {
@@ -38,7 +38,7 @@ pub(in crate::raft) fn fresh() -> (Guard, LogStore, StateMachine, Arc<Shared>) {
     (Guard { folder, _temporary: temporary }, log, machine, shared)
 }
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for Fresh {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for FreshStoreBuilder {
     async fn build(&self) -> Result<(Guard, LogStore, StateMachine), openraft::StorageError<TypeConfig>> {
         let (guard, log, machine, _) = fresh();
         Ok((guard, log, machine))
@@ -50,7 +50,7 @@ pub(in crate::raft) fn blank(term: u64, index: u64) -> Entry {
 }
 
 #[tokio::test]
-async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
+async fn apply_waits_until_a_truncation_is_on_disk() {
     let (_guard, mut log, mut machine, shared) = fresh();
     let apply = async |machine: &mut StateMachine, entry: Entry| {
         let entries = futures_util::stream::iter([Ok((entry, None))]);
@@ -68,7 +68,7 @@ async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
 }
 
 #[test]
-fn others_have_their_turn_while_many_entries_are_applied() {
+fn apply_yields_to_other_tasks() {
     /// The number of entries to apply. They take about ten times as long as the yield interval.
     const ENTRIES: u64 = 50_000;
     let (_guard, _log, mut machine, _shared) = fresh();
@@ -95,7 +95,7 @@ fn others_have_their_turn_while_many_entries_are_applied() {
 }
 
 #[tokio::test]
-async fn whoever_reads_rows_finds_all_that_was_applied() {
+async fn rows_include_every_applied_entry() {
     let (_guard, _log, mut machine, shared) = fresh();
     for index in 1..=50 {
         machine.apply(futures_util::stream::iter([Ok((blank(1, index), None))])).await.unwrap();
@@ -105,7 +105,7 @@ async fn whoever_reads_rows_finds_all_that_was_applied() {
 }
 
 #[tokio::test]
-async fn a_snapshot_holds_all_that_was_applied() {
+async fn snapshot_includes_every_applied_entry() {
     let (_guard, _log, mut machine, _) = fresh();
     for index in 1..=50 {
         machine.apply(futures_util::stream::iter([Ok((blank(1, index), None))])).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_snapshot_holds_all_that_was_applied() {
 }
 
 #[tokio::test]
-async fn a_truncation_that_is_written_holds_nothing_up() {
+async fn apply_continues_after_a_truncation_is_written() {
     let (_guard, mut log, mut machine, shared) = fresh();
     log.append((1..=4).map(|index| blank(1, index)), IOFlushed::noop()).await.unwrap();
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_truncation_that_is_written_holds_nothing_up() {
 }
 
 #[tokio::test]
-async fn no_snapshot_is_begun_on_a_low_disk_unless_it_must() {
+async fn low_disk_skips_snapshots_unless_required() {
     let (_guard, _log, mut machine, shared) = fresh();
     assert!(machine.try_create_snapshot_builder(false).await.is_some());
     shared.disk_is_low.store(true, Ordering::Relaxed);
@@ -140,7 +140,7 @@ async fn no_snapshot_is_begun_on_a_low_disk_unless_it_must() {
 }
 
 #[tokio::test]
-async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
+async fn snapshot_in_progress_clears_the_needed_flag() {
     let (_guard, _log, mut machine, shared) = fresh();
     let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
     // openraft ignores a request that arrives during a build, so the build itself must clear the flag.
@@ -154,18 +154,18 @@ async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
 async fn a_snapshot_that_fails_leaves_nothing() {
     let (guard, _log, mut machine, _) = fresh();
     // Block the snapshot's final path with a file.
-    let place = Folder::new(guard.folder.state()).snapshot(&log_id(0, 0));
-    std::fs::write(&place, "").unwrap();
+    let path = Folder::new(guard.folder.state()).snapshot(&log_id(0, 0));
+    std::fs::write(&path, "").unwrap();
     let mut builder = machine.get_snapshot_builder().await;
     assert!(builder.build_snapshot().await.is_err());
     let names = || std::fs::read_dir(guard.folder.state()).unwrap().map(|item| item.unwrap().file_name());
     assert!(!names().any(|name| name.to_string_lossy().starts_with("building-")), "{:?}", names().collect::<Vec<_>>());
-    std::fs::remove_file(&place).unwrap();
+    std::fs::remove_file(&path).unwrap();
     builder.build_snapshot().await.unwrap();
-    assert!(place.is_dir());
+    assert!(path.is_dir());
 }
 
 #[test]
-fn openrafts_suite_holds_on_our_log_and_state() {
-    TypeConfig::run(async { Suite::test_all(Fresh).await }).unwrap();
+fn log_and_state_machine_pass_openraft_suite() {
+    TypeConfig::run(async { Suite::test_all(FreshStoreBuilder).await }).unwrap();
 }

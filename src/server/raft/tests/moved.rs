@@ -2,7 +2,7 @@
 
 use remuda_registry::{Command, ReplicaId};
 
-use super::cluster::{AWAY, Cluster, commit, eventually};
+use super::cluster::{MOVED_PORT_OFFSET, Cluster, commit, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_may_move_at_once() {
@@ -16,7 +16,7 @@ async fn all_replicas_may_move_at_once() {
     let leader = cluster.leader().await;
     let after = commit(&cluster.nodes[&cluster.follower().await], Command::Tick).await;
     assert!(after.revision > before.revision);
-    cluster.agree(after.revision).await;
+    cluster.wait_for_agreement(after.revision).await;
     for node in cluster.nodes.values() {
         eventually("clients are sent to the new address", || {
             let hint = node.leadership().borrow().leader.clone();
@@ -27,14 +27,14 @@ async fn all_replicas_may_move_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_moved_is_found_though_only_its_own_settings_say_where() {
+async fn finds_moved_replica_that_only_changed_its_own_settings() {
     let mut cluster = Cluster::started(10_000).await;
     let moved = cluster.follower().await;
     cluster.kill(moved).await;
-    cluster.away = Some(moved);
+    cluster.moved_replica = Some(moved);
     let written = commit(&cluster.nodes[&cluster.leader().await], Command::Tick).await;
     cluster.start(&[moved]).await;
-    cluster.agree(written.revision).await;
+    cluster.wait_for_agreement(written.revision).await;
     // The others must also find the moved replica when it becomes the leader.
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let soon = std::time::Instant::now() + std::time::Duration::from_secs(10);
@@ -42,13 +42,13 @@ async fn one_that_moved_is_found_though_only_its_own_settings_say_where() {
     commit(&leader, Command::Tick).await;
     eventually("clients are sent to the new address", || {
         let hint = leader.leadership().borrow().leader.clone();
-        hint.is_some_and(|hint| hint.client == format!("client-{moved}:{}", 1 + AWAY))
+        hint.is_some_and(|hint| hint.client == format!("client-{moved}:{}", 1 + MOVED_PORT_OFFSET))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_call_each_other_where_they_advertise() {
+async fn replicas_prefer_advertised_addresses() {
     let mut cluster = Cluster::new(10_000);
     cluster.listed_by_name = true;
     cluster.start(&[1, 2, 3]).await;

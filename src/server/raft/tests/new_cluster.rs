@@ -48,15 +48,15 @@ async fn backup(node: &Node) -> Vec<u8> {
 }
 
 /// Returns the sorted names of the entries in `directory`.
-fn names(folder: &Path) -> Vec<String> {
-    let names = fs::read_dir(folder).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
+fn names(directory: &Path) -> Vec<String> {
+    let names = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> = names.collect();
     names.sort();
     names
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_goes_on_as_a_new_cluster() {
+async fn restores_a_backup_as_a_new_cluster() {
     let mut cluster = Cluster::alone().await;
     let saved = create_pool(&cluster.nodes[&1], "saved").await;
     let bytes = backup(&cluster.nodes[&1]).await;
@@ -64,8 +64,8 @@ async fn a_backup_goes_on_as_a_new_cluster() {
     let (old, term) = (cluster.nodes[&1].cluster_id(), cluster.nodes[&1].applied().borrow().term);
     cluster.kill(1).await;
     fs::remove_dir_all(cluster.data_dir(1)).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let summary = examine(Archive::open(bytes.as_slice()).unwrap(), folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let summary = examine(Archive::open(bytes.as_slice()).unwrap(), directory.path()).unwrap();
     assert_eq!((&summary.cluster, summary.pools, summary.workers), (&old, 1, 0));
     assert!(summary.revision >= saved.0 && summary.revision < later.0);
     let first = first(cluster.settings(1));
@@ -88,11 +88,11 @@ async fn a_backup_goes_on_as_a_new_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_goes_on_with_all_that_it_has() {
+async fn recovers_a_survivor_with_all_its_entries() {
     let mut cluster = Cluster::started(100).await;
     let node = cluster.nodes[&cluster.leader().await].clone();
     let committed = create_pool(&node, "kept").await;
-    cluster.agree(committed).await;
+    cluster.wait_for_agreement(committed).await;
     drop(node);
     for id in 1..=3 {
         cluster.kill(id).await;
@@ -120,7 +120,7 @@ async fn a_survivor_goes_on_with_all_that_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_that_was_killed_between_its_last_steps_is_ended_by_the_next_start() {
+async fn next_start_completes_a_recovery_killed_between_renames() {
     let mut cluster = Cluster::alone().await;
     create_pool(&cluster.nodes[&1], "kept").await;
     cluster.kill(1).await;
@@ -132,40 +132,40 @@ async fn a_recovery_that_was_killed_between_its_last_steps_is_ended_by_the_next_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_that_was_killed_before_its_last_steps_has_changed_nothing() {
+async fn recovery_killed_before_the_renames_changes_nothing() {
     let mut cluster = Cluster::alone().await;
     let old = cluster.nodes[&1].cluster_id();
     cluster.kill(1).await;
     let first = first(cluster.settings(1));
-    let (place, made) = (first.data_dir.join("replica"), first.data_dir.join("replica.recovering"));
+    let (replica_dir, unfinished_dir) = (first.data_dir.join("replica"), first.data_dir.join("replica.recovering"));
     Survivor::open(&first).await.unwrap().recover(&first).await.unwrap();
     // Simulate a recovery that was killed before it moved the old directory aside.
-    fs::rename(&place, &made).unwrap();
-    fs::rename(first.data_dir.join("replica.before-recover"), &place).unwrap();
+    fs::rename(&replica_dir, &unfinished_dir).unwrap();
+    fs::rename(first.data_dir.join("replica.before-recover"), &replica_dir).unwrap();
     cluster.start(&[1]).await;
     assert_eq!(cluster.nodes[&1].cluster_id(), old);
     assert_eq!(names(&first.data_dir), ["LOCK", "replica"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_that_was_killed_is_repeated_and_never_starts_by_itself() {
+async fn interrupted_restore_blocks_startup_until_repeated() {
     let mut cluster = Cluster::alone().await;
     let bytes = backup(&cluster.nodes[&1]).await;
     cluster.kill(1).await;
     let first = first(cluster.settings(1));
-    let (place, made) = (first.data_dir.join("replica"), first.data_dir.join("replica.restoring"));
+    let (replica_dir, unfinished_dir) = (first.data_dir.join("replica"), first.data_dir.join("replica.restoring"));
     // Simulate a directory left by an earlier recovery.
-    fs::rename(&place, first.data_dir.join("replica.before-recover")).unwrap();
+    fs::rename(&replica_dir, first.data_dir.join("replica.before-recover")).unwrap();
     for complete in [true, false] {
         restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
-        fs::rename(&place, &made).unwrap();
+        fs::rename(&replica_dir, &unfinished_dir).unwrap();
         if !complete {
-            fs::remove_file(made.join("store")).unwrap();
-            fs::remove_dir_all(made.join("state")).unwrap();
+            fs::remove_file(unfinished_dir.join("store")).unwrap();
+            fs::remove_dir_all(unfinished_dir.join("state")).unwrap();
         }
         let refused = DataDir::open(&first.data_dir, Some(1));
         assert!(matches!(refused, Err(DataDirError::HalfRestored(_))), "{refused:?}");
-        assert!(!place.exists() && made.exists());
+        assert!(!replica_dir.exists() && unfinished_dir.exists());
     }
     let successor = restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
     assert_eq!(names(&first.data_dir), ["LOCK", "replica", "replica.before-recover"]);
@@ -174,7 +174,7 @@ async fn a_restore_that_was_killed_is_repeated_and_never_starts_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_person_may_know_better_than_a_clock_how_long_ago_the_last_change_was() {
+async fn operator_can_override_the_time_since_the_last_change() {
     let mut cluster = Cluster::alone().await;
     let bytes = backup(&cluster.nodes[&1]).await;
     cluster.kill(1).await;
@@ -186,7 +186,7 @@ async fn a_person_may_know_better_than_a_clock_how_long_ago_the_last_change_was(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_made_beside_a_replica_that_runs() {
+async fn refuses_new_cluster_while_an_old_replica_runs() {
     let mut cluster = Cluster::started(10_000).await;
     let bytes = backup(&cluster.nodes[&1]).await;
     cluster.kill(3).await;
@@ -204,7 +204,7 @@ async fn nothing_is_made_beside_a_replica_that_runs() {
     fs::remove_dir_all(&elsewhere.data_dir).unwrap();
     cluster.start(&[3]).await;
     let written = commit(&cluster.nodes[&3], Command::Tick).await;
-    cluster.agree(written.revision).await;
+    cluster.wait_for_agreement(written.revision).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,9 +7,9 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::PathBuf;
 
-const FIRST: u16 = 21_000;
-const BLOCK: u16 = 10;
-const BLOCKS: u16 = 500;
+const FIRST_PORT: u16 = 21_000;
+const PORTS_PER_BLOCK: u16 = 10;
+const BLOCK_COUNT: u16 = 500;
 
 /// A block of ports that is reserved until it is dropped.
 #[derive(Debug)]
@@ -22,15 +22,15 @@ pub(super) struct Ports {
 impl Ports {
     /// Reserves a free block in which no port is in use.
     pub(super) fn take() -> Ports {
-        let folder = std::env::temp_dir().join("remuda-test-ports");
-        fs::create_dir_all(&folder).unwrap();
-        let start = u16::try_from(std::process::id() % u32::from(BLOCKS)).unwrap();
-        for number in (0..BLOCKS).map(|step| (start + step) % BLOCKS) {
-            let first = FIRST + number * BLOCK;
-            let path = folder.join(format!("{first}.lock"));
+        let directory = std::env::temp_dir().join("remuda-test-ports");
+        fs::create_dir_all(&directory).unwrap();
+        let start = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT)).unwrap();
+        for number in (0..BLOCK_COUNT).map(|step| (start + step) % BLOCK_COUNT) {
+            let first = FIRST_PORT + number * PORTS_PER_BLOCK;
+            let path = directory.join(format!("{first}.lock"));
             let Ok(lock) = File::create(&path) else { continue };
             if lock.try_lock().is_ok()
-                && (first..first + BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+                && (first..first + PORTS_PER_BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
             {
                 return Ports { first, path, _lock: lock };
             }

@@ -8,7 +8,7 @@ use remuda_registry::lease::Renewal;
 use remuda_registry::{SecretHash, Token, WorkerId};
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::{Cluster, PATIENCE};
+use super::cluster::{Cluster, TEST_TIMEOUT};
 use crate::metrics::Metrics;
 use crate::renewals::Renewals;
 
@@ -17,7 +17,7 @@ async fn waiting_renewals_share_a_command_and_each_caller_gets_its_own_answer() 
     let cluster = Cluster::alone().await;
     let node = cluster.nodes[&cluster.leader().await].clone();
     let renewals = Renewals::new(node, Arc::new(Metrics::new()), CancellationToken::new());
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     let renewal = |worker| {
         let worker = WorkerId::new("ci", worker);
         Renewal { worker, epoch: Token(1), secret: SecretHash::default(), ttl: None }

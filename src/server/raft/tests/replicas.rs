@@ -7,7 +7,7 @@ use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::{Command, LogTime, Outcome, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
 
-use super::cluster::{Cluster, PATIENCE, commit, eventually, propose};
+use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually, propose};
 use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::folder::Folder;
@@ -33,14 +33,14 @@ async fn three_replicas_bootstrap_and_take_proposals_anywhere() {
     }
     let names: Vec<_> = cluster.nodes.values().map(|node| node.cluster_id()).collect();
     assert!(!names[0].is_empty() && names.iter().all(|name| *name == names[0]), "{names:?}");
-    cluster.agree(last.unwrap()).await;
+    cluster.wait_for_agreement(last.unwrap()).await;
     let levels: Vec<_> = cluster.nodes.values().map(|node| node.read(|state| state.feature_level())).collect();
     assert_eq!(levels, [FEATURE_LEVEL; 3], "nothing earlier has to understand a new cluster");
     let hint = cluster.nodes[&leader].leadership().borrow().leader.clone().unwrap();
     assert_eq!((hint.id, hint.client), (ReplicaId(leader), format!("client-{leader}:1")));
-    let stands = cluster.nodes[&1].cluster().await;
-    assert_eq!(stands.len(), 3);
-    assert!(stands.iter().all(|(_, _, status)| status.as_ref().is_ok_and(|status| status.leader_id == leader)));
+    let statuses = cluster.nodes[&1].cluster().await;
+    assert_eq!(statuses.len(), 3);
+    assert!(statuses.iter().all(|(_, _, status)| status.as_ref().is_ok_and(|status| status.leader_id == leader)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,7 +61,7 @@ async fn every_entry_is_published_once_and_in_order_everywhere() {
     ordinals.dedup();
     assert_eq!(ordinals.len(), 1000, "each command has a place of its own");
     let last = ordinals.last().unwrap().0;
-    cluster.agree(last).await;
+    cluster.wait_for_agreement(last).await;
     for (id, recorder) in &cluster.recorders {
         let published = recorder.published.lock();
         let begin = published[0].0.0;
@@ -82,7 +82,7 @@ async fn a_killed_leader_is_replaced_and_catches_up_when_it_returns() {
     let committed = commit(&cluster.nodes[&second], Command::Tick).await;
     assert!(committed.term > term);
     cluster.start(&[first]).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
     let read = cluster.nodes[&first].read_index(soon()).await.unwrap();
     assert!(read >= committed.revision);
 }
@@ -97,7 +97,7 @@ async fn all_replicas_restart_with_what_was_acknowledged() {
         cluster.kill(id).await;
     }
     cluster.start(&[1, 2, 3]).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
     assert!(cluster.nodes.values().all(|node| node.cluster_id() == name));
     let later = commit(&cluster.nodes[&1], Command::Tick).await;
     assert!(later.revision > committed.revision && later.term > committed.term);
@@ -166,7 +166,7 @@ async fn leadership_is_not_transferred_to_a_replica_that_has_just_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_alone_is_its_own_quorum_for_good() {
+async fn single_replica_never_loses_its_quorum() {
     let cluster = Cluster::alone().await;
     let node = cluster.nodes[&cluster.leader().await].clone();
     // Wait longer than a leader may go without an acknowledgement.
@@ -192,7 +192,7 @@ async fn log_time_runs_on_the_leader_and_followers_have_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_followers_relay_reaches_the_leaders_hook() {
+async fn relayed_heartbeats_reach_the_leaders_sink() {
     let cluster = Cluster::started(10_000).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let beat = peer::RelayedBeat { agent_id: "a".into(), session: 100, age_ms: 1 };
@@ -203,7 +203,7 @@ async fn what_followers_relay_reaches_the_leaders_hook() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_of_another_term_are_refused_as_absent() {
+async fn commands_for_another_term_fail_without_effect() {
     let cluster = Cluster::started(10_000).await;
     let leader = cluster.leader().await;
     let term = cluster.nodes[&leader].leadership().borrow().term;
@@ -217,7 +217,7 @@ async fn commands_of_another_term_are_refused_as_absent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_lost_its_folder_is_not_taken_for_the_member_that_it_was() {
+async fn replica_that_lost_its_data_does_not_rejoin_as_the_old_member() {
     let mut cluster = Cluster::started(10_000).await;
     let lost = cluster.follower().await;
     cluster.kill(lost).await;
@@ -241,9 +241,9 @@ async fn two_of_three_do_not_bootstrap() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(starts.iter().all(|start| !start.is_finished()), "one peer is silent");
     let third = cluster.starting(3);
-    let third = tokio::time::timeout(PATIENCE, third).await.unwrap().unwrap();
+    let third = tokio::time::timeout(TEST_TIMEOUT, third).await.unwrap().unwrap();
     for start in starts {
-        tokio::time::timeout(PATIENCE, start).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, start).await.unwrap().unwrap().unwrap();
     }
     assert!(!third.cluster_id().is_empty());
 }
@@ -268,7 +268,7 @@ async fn a_restarted_leader_alone_does_not_believe_that_it_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_quorum_keeps_no_write_waiting_and_takes_no_more() {
+async fn leader_without_quorum_fails_pending_and_new_writes() {
     let mut cluster = Cluster::started(10_000).await;
     let id = cluster.leader().await;
     let leader = cluster.nodes[&id].clone();
@@ -276,8 +276,8 @@ async fn a_leader_without_a_quorum_keeps_no_write_waiting_and_takes_no_more() {
     for other in [1, 2, 3].into_iter().filter(|other| *other != id) {
         cluster.kill(other).await;
     }
-    let (began, patient) = (Instant::now(), Instant::now() + Duration::from_secs(60));
-    let taken = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], patient);
+    let (began, deadline) = (Instant::now(), Instant::now() + Duration::from_secs(60));
+    let taken = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline);
     let mut taken = std::pin::pin!(taken);
     assert!(
         tokio::time::timeout(Duration::from_millis(50), &mut taken).await.is_err(),
@@ -287,26 +287,26 @@ async fn a_leader_without_a_quorum_keeps_no_write_waiting_and_takes_no_more() {
     let leader = &leader;
     let one_by_one = (0..100).map(async |number| {
         tokio::time::sleep(Duration::from_millis(2) * number).await;
-        leader.propose_here(None, vec![Request::unmarked(Command::Tick)], patient).await.remove(0)
+        leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0)
     });
     let waited = futures_util::future::join_all(one_by_one).await;
     let failed = |answer: &_| matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NoLeader { .. }));
     assert!(waited.iter().all(failed), "{waited:?}");
     let taken = taken.await.remove(0);
     assert!(matches!(taken, Err(ProposeError::Unknown { .. })), "it may be in a log: {taken:?}");
-    let refused = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], patient).await.remove(0);
+    let refused = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. })), "{refused:?}");
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_time_is_never_before_that_of_the_state_though_no_leader_is_known() {
+async fn log_time_falls_back_to_the_state_without_a_leader() {
     let mut cluster = Cluster::started(10_000).await;
     let former = cluster.leader().await;
     let leader = cluster.nodes[&former].clone();
     eventually("log time passes", || leader.clock().now().0 >= 200).await;
     let written = commit(&leader, Command::Tick).await;
-    cluster.agree(written.revision).await;
+    cluster.wait_for_agreement(written.revision).await;
     let before = leader.read(|state| state.log_time());
     drop(leader);
     for id in [1, 2, 3] {
@@ -328,10 +328,10 @@ async fn an_idle_clusters_state_keeps_up_with_log_time() {
     let leader = cluster.leader().await;
     let node = cluster.nodes[&leader].clone();
     assert!(!node.read(remuda_registry::has_deadline), "nothing waits for the time");
-    let register = || node.read(|state| state.log_time());
-    let (begun, now) = (register(), node.clock().now());
-    eventually("log time is written without other commands", || register().since(begun).0 >= 5_000).await;
-    assert!(register() > now);
+    let state_time = || node.read(|state| state.log_time());
+    let (begun, now) = (state_time(), node.clock().now());
+    eventually("log time is written without other commands", || state_time().since(begun).0 >= 5_000).await;
+    assert!(state_time() > now);
     // The next leader's log time must be close to this leader's.
     drop(node);
     cluster.kill(leader).await;
@@ -343,7 +343,7 @@ async fn an_idle_clusters_state_keeps_up_with_log_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whether_a_command_was_done_that_the_leader_did_not_answer_is_unknown() {
+async fn unanswered_forwarded_command_has_unknown_outcome() {
     let cluster = Cluster::started(10_000).await;
     let leader = &cluster.nodes[&cluster.leader().await];
     let follower = &cluster.nodes[&cluster.follower().await];
@@ -358,7 +358,7 @@ async fn whether_a_command_was_done_that_the_leader_did_not_answer_is_unknown() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_commands_get_frames_of_their_own_and_too_large_ones_none() {
+async fn large_commands_get_own_frames_and_oversized_ones_are_rejected() {
     let cluster = Cluster::started(10_000).await;
     let large =
         |bytes: usize| Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(bytes).into() };

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage as _;
 use remuda_registry::{Command, Request};
 
-use super::cluster::{Cluster, PATIENCE, commit, eventually};
+use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually};
 use crate::raft::Node;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::SnapshotDir;
@@ -36,7 +36,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     eventually("the log no longer has what the follower lacks", || purged(&node) > 100).await;
     let committed = commit(&node, Command::Tick).await;
     cluster.start(&[behind]).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
     let jumps = cluster.recorders[&behind].jumps.lock().clone();
     assert_eq!(jumps.len(), 2, "once at start, once by the snapshot: {jumps:?}");
     assert!(jumps[1] > jumps[0]);
@@ -53,11 +53,11 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     .await;
     cluster.kill(behind).await;
     cluster.start(&[behind]).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_snapshot_is_enough_though_others_are_built_while_it_is_installed() {
+async fn follower_needs_only_one_snapshot_while_newer_ones_are_built() {
     // Use a single voter, so that the leader cannot change.
     let mut cluster = Cluster::alone_with(50).await;
     let leader = cluster.nodes[&1].clone();
@@ -66,7 +66,7 @@ async fn one_snapshot_is_enough_though_others_are_built_while_it_is_installed() 
     let (id, member) = cluster.newcomer();
     let starting = cluster.starting(id);
     let recorder = Arc::clone(&cluster.recorders[&id]);
-    let (go_on, held) = mpsc::channel();
+    let (release, held) = mpsc::channel();
     *recorder.held.lock() = Some(held);
     let starting = tokio::spawn(starting);
     leader.raft().add_learner(id, member, false).await.unwrap();
@@ -78,10 +78,10 @@ async fn one_snapshot_is_enough_though_others_are_built_while_it_is_installed() 
     }
     eventually("the log is purged once more", || purged(&leader) >= sent).await;
     assert_eq!(purged(&leader), sent, "the newcomer needs all that follows");
-    drop(go_on);
+    drop(release);
     let committed = commit(&leader, Command::Tick).await;
-    let newcomer = tokio::time::timeout(PATIENCE, starting).await.expect("it starts in time").unwrap().unwrap();
-    newcomer.wait_applied(committed.revision, Instant::now() + PATIENCE).await.unwrap();
+    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("it starts in time").unwrap().unwrap();
+    newcomer.wait_applied(committed.revision, Instant::now() + TEST_TIMEOUT).await.unwrap();
     assert_eq!(installed(), [sent], "it was sent another one");
     eventually("nothing more is kept for it", || purged(&leader) > sent).await;
 }
@@ -118,7 +118,7 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
     let damaged = node.shared().newest.lock().clone().expect("it has one");
     damage(&damaged);
     cluster.start(&[behind]).await;
-    cluster.agree(committed.revision).await;
+    cluster.wait_for_agreement(committed.revision).await;
     assert!(damaged.is_damaged(), "the leader found out");
     let newest = node.shared().newest.lock().clone().expect("there is always one");
     newest.verify().expect("another was built");
@@ -127,7 +127,7 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_was_refused_on_a_low_disk_is_built_when_there_is_space_again() {
+async fn skipped_snapshot_is_built_once_disk_space_recovers() {
     let cluster = Cluster::alone().await;
     write(&cluster, 10).await;
     let node = &cluster.nodes[&1];

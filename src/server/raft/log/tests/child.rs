@@ -28,20 +28,20 @@ pub(super) const SIGABRT: i32 = 6;
 /// The entry point of the child process. Without its environment variables, this test does nothing.
 #[test]
 fn child() {
-    let Some(folder) = std::env::var_os(DIRECTORY_VAR).map(PathBuf::from) else { return };
+    let Some(directory) = std::env::var_os(DIRECTORY_VAR).map(PathBuf::from) else { return };
     let number = |name| std::env::var(name).unwrap().parse::<usize>().unwrap();
     let ops = workload::script(number(SEED_VAR) as u64, number(OPS_VAR));
-    let mut store = open(&folder.join("log")).unwrap();
-    let mut notes = fs::File::create(folder.join("notes")).unwrap();
+    let mut store = open(&directory.join("log")).unwrap();
+    let mut notes = fs::File::create(directory.join("notes")).unwrap();
     let mut acks = notes.try_clone().unwrap();
-    runtime().block_on(workload::run_noting(
+    runtime().block_on(workload::run_with_progress(
         &mut store,
         &ops,
         |submitted| writeln!(notes, "submit {submitted}").unwrap(),
         |acknowledged| writeln!(acks, "ack {acknowledged}").unwrap(),
     ));
     drop(store);
-    fs::write(folder.join("finished"), "").unwrap();
+    fs::write(directory.join("finished"), "").unwrap();
 }
 
 /// A child process with its directory and its script.
@@ -55,15 +55,15 @@ impl ChildRun {
     /// Starts a child on a new log with a script of `length` requests. `wrap` may add environment variables or wrap the
     /// child in another command.
     pub(super) fn start(seed: u64, length: usize, wrap: impl FnOnce(Command) -> Command) -> ChildRun {
-        let folder = tempfile::tempdir().unwrap();
-        LogStore::create(&folder.path().join("log"), identity()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        LogStore::create(&directory.path().join("log"), identity()).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "raft::log::tests::child::child", "--nocapture"]);
         let mut command = wrap(command);
-        command.env(DIRECTORY_VAR, folder.path()).env(SEED_VAR, seed.to_string()).env(OPS_VAR, length.to_string());
-        command.env("REMUDA_FAILPOINT_MARKS", folder.path().join("marks"));
+        command.env(DIRECTORY_VAR, directory.path()).env(SEED_VAR, seed.to_string()).env(OPS_VAR, length.to_string());
+        command.env("REMUDA_FAILPOINT_MARKS", directory.path().join("marks"));
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        ChildRun { folder, ops: workload::script(seed, length), process }
+        ChildRun { folder: directory, ops: workload::script(seed, length), process }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -36,7 +36,7 @@ fn die_at(name: &str, action: &str, hit: u64) {
     assert_eq!(marks(run.folder.path()), [format!("{name} {action}")], "{what}: hit once");
     assert!(!run.path("finished").exists(), "{what}");
     let held = run.check(&what);
-    println!("{what}: {:?} submitted and acknowledged, {held} held", run.notes());
+    println!("{what}: {:?} submitted and acknowledged, {held} held", run.recorded_counts());
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn nothing_acknowledged_is_lost_by_kill_9() {
     for seed in 0..8 {
         let mut run = start(seed, "");
         let enough = 1 + 40 * seed as usize;
-        run.wait_until(|run| run.notes().1 >= enough);
+        run.wait_until(|run| run.recorded_counts().1 >= enough);
         run.kill();
         let status = run.wait();
         let what = format!("kill -9 after {enough} acknowledgements");

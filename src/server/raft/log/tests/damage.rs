@@ -23,7 +23,7 @@ const WAL_BLOCK: u64 = 32 << 10;
 const PAGE: u64 = 4096;
 
 /// A closed log, with its expected content and the positions of its batches in the write-ahead log.
-struct Specimen {
+struct SampleLog {
     folder: TempDir,
     model: Model,
     /// The offsets of the batch boundaries in the write-ahead log, starting with 0.
@@ -32,7 +32,7 @@ struct Specimen {
 
 /// Counts of the outcomes of opening damaged copies.
 #[derive(Debug, Default)]
-struct Verdicts {
+struct Outcomes {
     /// The number of copies that opened with all their content.
     whole: usize,
     /// The number of copies rejected by RocksDB.
@@ -45,7 +45,7 @@ struct Verdicts {
     by_chain: usize,
 }
 
-impl Verdicts {
+impl Outcomes {
     fn refused(&self) -> usize {
         self.by_rocksdb + self.by_framing + self.by_seal + self.by_chain
     }
@@ -66,13 +66,13 @@ impl Verdicts {
     }
 }
 
-impl Specimen {
+impl SampleLog {
     /// Writes each of `ops` as its own batch, except for a commit index, which is written with the next batch.
-    fn new(ops: &[Op]) -> Specimen {
-        let (folder, store) = new_store();
+    fn new(ops: &[Op]) -> SampleLog {
+        let (directory, store) = new_store();
         drop(store);
         let at_once = LogOptions { gathers_for: Duration::ZERO, ..LogOptions::default() };
-        let mut store = LogStore::open(folder.path(), &at_once).unwrap();
+        let mut store = LogStore::open(directory.path(), &at_once).unwrap();
         let mut ends = vec![0];
         for op in ops {
             runtime().block_on(run(&mut store, std::slice::from_ref(op), |_| {}));
@@ -80,11 +80,11 @@ impl Specimen {
                 continue;
             }
             wait_written(&store);
-            ends.push(fs::metadata(wal(folder.path())).unwrap().len());
+            ends.push(fs::metadata(wal(directory.path())).unwrap().len());
         }
         drop(store);
         assert!(ends.is_sorted_by(|a, b| a < b), "one batch each: {ends:?}");
-        Specimen { folder, model: Model::after(ops), ends }
+        SampleLog { folder: directory, model: Model::after(ops), ends }
     }
 
     /// Returns the byte range of the last `count` batches in the write-ahead log.
@@ -93,18 +93,18 @@ impl Specimen {
     }
 
     /// Applies `damage` to a copy of the log and opens it. A copy that opens must contain everything.
-    fn try_open(&self, what: &str, verdicts: &Mutex<Verdicts>, damage: impl FnOnce(&Path)) {
+    fn try_open(&self, what: &str, outcomes: &Mutex<Outcomes>, damage: impl FnOnce(&Path)) {
         let copy = scratch();
         copy_files(self.folder.path(), copy.path());
         damage(copy.path());
         match open(copy.path()) {
             Ok(mut store) => {
-                verdicts.lock().whole += 1;
+                outcomes.lock().whole += 1;
                 let found = runtime().block_on(Model::of(&mut store));
                 assert_eq!(found, self.model, "{what}: it opened without complaint");
             }
             Err(error) => {
-                verdicts.lock().note(&error.problem);
+                outcomes.lock().note(&error.problem);
                 assert!(error.to_string().len() > 30, "{what}: the error says what is the matter: {error}");
                 assert!(open(copy.path()).is_err(), "{what}: refused once, refused always");
             }
@@ -127,8 +127,8 @@ fn scratch() -> TempDir {
     if memory.is_dir() { tempfile::tempdir_in(memory).unwrap() } else { tempfile::tempdir().unwrap() }
 }
 
-pub(super) fn wal(folder: &Path) -> PathBuf {
-    let mut logs: Vec<PathBuf> = fs::read_dir(folder.join("rows")).unwrap().map(|item| item.unwrap().path()).collect();
+pub(super) fn wal(directory: &Path) -> PathBuf {
+    let mut logs: Vec<PathBuf> = fs::read_dir(directory.join("rows")).unwrap().map(|item| item.unwrap().path()).collect();
     logs.retain(|path| path.extension().is_some_and(|e| e == "log"));
     logs.sort();
     logs.pop().expect("an open database has a write-ahead log")
@@ -176,67 +176,67 @@ fn small_ops() -> Vec<Op> {
 }
 
 #[test]
-fn a_flip_anywhere_in_the_last_three_groups_is_told_or_harmless() {
-    let specimen = Specimen::new(&small_ops());
-    let verdicts = Mutex::new(Verdicts::default());
-    let offsets: Vec<u64> = specimen.last(3).collect();
+fn bit_flip_in_the_last_groups_is_detected_or_harmless() {
+    let sample = SampleLog::new(&small_ops());
+    let outcomes = Mutex::new(Outcomes::default());
+    let offsets: Vec<u64> = sample.last(3).collect();
     in_parallel(&offsets, |&at| {
         let bit = 1 << (at % 8);
-        let flip = |folder: &Path| overwrite(&wal(folder), at, |bytes| bytes[0] ^= bit, 1);
-        specimen.try_open(&format!("offset {at} bit {bit:#04x}"), &verdicts, flip);
+        let flip = |directory: &Path| overwrite(&wal(directory), at, |bytes| bytes[0] ^= bit, 1);
+        sample.try_open(&format!("offset {at} bit {bit:#04x}"), &outcomes, flip);
     });
-    let verdicts = verdicts.into_inner();
-    println!("{} offsets: {verdicts:?}", offsets.len());
+    let outcomes = outcomes.into_inner();
+    println!("{} offsets: {outcomes:?}", offsets.len());
     assert!(offsets.len() > 300, "three batches are larger than that");
-    assert!(verdicts.refused() > offsets.len() * 9 / 10, "hardly a byte there is without meaning");
+    assert!(outcomes.refused() > offsets.len() * 9 / 10, "hardly a byte there is without meaning");
 }
 
 #[test]
-fn a_zeroed_page_is_told_or_harmless() {
-    let specimen = Specimen::new(&(0..220).map(|n| Op::Append(vec![entry(1, n, 200)])).collect::<Vec<_>>());
-    let end = *specimen.ends.last().unwrap();
+fn zeroed_page_is_detected() {
+    let sample = SampleLog::new(&(0..220).map(|n| Op::Append(vec![entry(1, n, 200)])).collect::<Vec<_>>());
+    let end = *sample.ends.last().unwrap();
     assert!(end > 2 * WAL_BLOCK, "over several blocks");
-    let verdicts = Mutex::new(Verdicts::default());
+    let outcomes = Mutex::new(Outcomes::default());
     let pages: Vec<u64> = (0..end.div_ceil(PAGE)).collect();
     in_parallel(&pages, |&page| {
         let length = PAGE.min(end - page * PAGE) as usize;
-        let zero = |folder: &Path| overwrite(&wal(folder), page * PAGE, |bytes| bytes.fill(0), length);
-        specimen.try_open(&format!("page {page}"), &verdicts, zero);
+        let zero = |directory: &Path| overwrite(&wal(directory), page * PAGE, |bytes| bytes.fill(0), length);
+        sample.try_open(&format!("page {page}"), &outcomes, zero);
     });
-    let verdicts = verdicts.into_inner();
-    println!("{} pages: {verdicts:?}", pages.len());
-    assert_eq!(verdicts.refused(), pages.len(), "every page holds entries");
+    let outcomes = outcomes.into_inner();
+    println!("{} pages: {outcomes:?}", pages.len());
+    assert_eq!(outcomes.refused(), pages.len(), "every page holds entries");
 }
 
 #[test]
-fn a_cut_is_told() {
-    let specimen = Specimen::new(&small_ops());
-    let verdicts = Mutex::new(Verdicts::default());
-    let boundaries = &specimen.ends[..specimen.ends.len() - 1];
+fn truncated_wal_is_detected() {
+    let sample = SampleLog::new(&small_ops());
+    let outcomes = Mutex::new(Outcomes::default());
+    let boundaries = &sample.ends[..sample.ends.len() - 1];
     let inside = boundaries.iter().flat_map(|end| [end + 1, end + 7, end + 40]);
     let cuts: Vec<u64> = boundaries.iter().copied().chain(inside).collect();
     in_parallel(&cuts, |&at| {
-        let cut = |folder: &Path| fs::OpenOptions::new().write(true).open(wal(folder)).unwrap().set_len(at).unwrap();
-        specimen.try_open(&format!("cut at {at}"), &verdicts, cut);
+        let cut = |directory: &Path| fs::OpenOptions::new().write(true).open(wal(directory)).unwrap().set_len(at).unwrap();
+        sample.try_open(&format!("cut at {at}"), &outcomes, cut);
     });
-    let verdicts = verdicts.into_inner();
-    println!("{} cuts: {verdicts:?}", cuts.len());
-    assert_eq!(verdicts.refused(), cuts.len(), "every batch was sealed");
-    assert!(verdicts.by_seal > cuts.len() / 2, "to RocksDB a cut is a torn write: only the seal tells");
+    let outcomes = outcomes.into_inner();
+    println!("{} cuts: {outcomes:?}", cuts.len());
+    assert_eq!(outcomes.refused(), cuts.len(), "every batch was sealed");
+    assert!(outcomes.by_seal > cuts.len() / 2, "to RocksDB a cut is a torn write: only the seal tells");
 }
 
 #[test]
-fn a_lost_file_is_told() {
+fn missing_file_is_detected() {
     // Use small write buffers, so that part of the log ends up in table files.
-    let (folder, store) = new_store();
+    let (directory, store) = new_store();
     drop(store);
     let ops: Vec<Op> = (0..400).map(|n| Op::Append(vec![entry(1, n, 700)])).collect();
     let small = LogOptions { tail_bytes: 1 << 20, write_buffer: 64 << 10, ..LogOptions::default() };
-    let mut store = LogStore::open(folder.path(), &small).unwrap();
+    let mut store = LogStore::open(directory.path(), &small).unwrap();
     runtime().block_on(run(&mut store, &ops, |_| {}));
     drop(store);
-    let specimen = Specimen { folder, model: Model::after(&ops), ends: Vec::new() };
-    let names: Vec<String> = fs::read_dir(specimen.folder.path().join("rows"))
+    let sample = SampleLog { folder: directory, model: Model::after(&ops), ends: Vec::new() };
+    let names: Vec<String> = fs::read_dir(sample.folder.path().join("rows"))
         .unwrap()
         .map(|item| item.unwrap().file_name().into_string().unwrap())
         .filter(|name| {
@@ -244,18 +244,18 @@ fn a_lost_file_is_told() {
         })
         .collect();
     assert!(names.iter().any(|name| name.ends_with(".sst")), "{names:?}");
-    let verdicts = Mutex::new(Verdicts::default());
+    let outcomes = Mutex::new(Outcomes::default());
     for name in &names {
-        specimen.try_open(&format!("{name} removed"), &verdicts, |folder| {
-            fs::remove_file(folder.join("rows").join(name)).unwrap();
+        sample.try_open(&format!("{name} removed"), &outcomes, |directory| {
+            fs::remove_file(directory.join("rows").join(name)).unwrap();
         });
-        specimen.try_open(&format!("{name} flipped"), &verdicts, |folder| {
-            let path = folder.join("rows").join(name);
+        sample.try_open(&format!("{name} flipped"), &outcomes, |directory| {
+            let path = directory.join("rows").join(name);
             let middle = fs::metadata(&path).unwrap().len() / 2;
             overwrite(&path, middle, |bytes| bytes[0] ^= 0x40, 1);
         });
     }
-    let verdicts = verdicts.into_inner();
-    println!("{} files: {verdicts:?}", names.len());
-    assert!(verdicts.refused() >= names.len(), "a removed file is always missed");
+    let outcomes = outcomes.into_inner();
+    println!("{} files: {outcomes:?}", names.len());
+    assert!(outcomes.refused() >= names.len(), "a removed file is always missed");
 }

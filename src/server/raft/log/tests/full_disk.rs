@@ -10,11 +10,11 @@ use super::child::{ChildRun, SIGABRT};
 
 /// The file size limit in 512-byte blocks. It is larger than RocksDB's diagnostic log and far smaller than what the
 /// script writes.
-const LIMIT: u32 = 400;
+const FILE_SIZE_LIMIT_BLOCKS: u32 = 400;
 
-fn with_little_room(command: Command) -> Command {
+fn with_file_size_limit(command: Command) -> Command {
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("trap '' XFSZ; ulimit -f {LIMIT}; exec \"$0\" \"$@\"")]);
+    shell.args(["-c", &format!("trap '' XFSZ; ulimit -f {FILE_SIZE_LIMIT_BLOCKS}; exec \"$0\" \"$@\"")]);
     shell.arg(command.get_program()).args(command.get_args());
     shell
 }
@@ -23,11 +23,11 @@ fn with_little_room(command: Command) -> Command {
 fn a_full_disk_ends_the_process_and_loses_nothing_acknowledged() {
     for seed in 0..3 {
         let what = format!("full disk, script {seed}");
-        let mut run = ChildRun::start(seed, 3000, with_little_room);
+        let mut run = ChildRun::start(seed, 3000, with_file_size_limit);
         let status = run.wait();
         assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process ends itself, not {status:?}");
         assert!(!run.path("finished").exists(), "{what}");
-        let (submitted, acknowledged) = run.notes();
+        let (submitted, acknowledged) = run.recorded_counts();
         assert!(acknowledged > 100 && submitted < 3000, "{what}: in the middle: {acknowledged} of {submitted}");
         let held = run.check(&what);
         println!("{what}: {submitted} submitted, {acknowledged} acknowledged, {held} held");

@@ -34,35 +34,35 @@ type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// An in-process network that holds the replicas that are currently reachable.
 #[derive(Clone, Default)]
-struct Switchboard {
+struct InProcessNetwork {
     replicas: Arc<Mutex<BTreeMap<ReplicaId, Raft>>>,
 }
 
-struct Line {
-    switchboard: Switchboard,
+struct PeerLink {
+    network: InProcessNetwork,
     target: ReplicaId,
 }
 
-impl Line {
+impl PeerLink {
     fn raft(&self) -> Result<Raft, Unreachable<TypeConfig>> {
-        let raft = self.switchboard.replicas.lock().get(&self.target).cloned();
+        let raft = self.network.replicas.lock().get(&self.target).cloned();
         raft.ok_or_else(|| Unreachable::new(&io::Error::other("the replica is down")))
     }
 }
 
-fn lost(error: impl std::error::Error + 'static) -> Unreachable<TypeConfig> {
+fn unreachable_error(error: impl std::error::Error + 'static) -> Unreachable<TypeConfig> {
     Unreachable::new(&error)
 }
 
-impl RaftNetworkFactory<TypeConfig> for Switchboard {
-    type Network = Line;
+impl RaftNetworkFactory<TypeConfig> for InProcessNetwork {
+    type Network = PeerLink;
 
-    async fn new_client(&mut self, target: ReplicaId, _: &Member) -> Line {
-        Line { switchboard: self.clone(), target }
+    async fn new_client(&mut self, target: ReplicaId, _: &Member) -> PeerLink {
+        PeerLink { network: self.clone(), target }
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Line {
+impl RaftNetworkV2<TypeConfig> for PeerLink {
     type SnapshotData = Content;
 
     async fn append_entries(
@@ -70,7 +70,7 @@ impl RaftNetworkV2<TypeConfig> for Line {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.raft()?.append_entries(request).await.map_err(lost)?)
+        Ok(self.raft()?.append_entries(request).await.map_err(unreachable_error)?)
     }
 
     async fn vote(
@@ -78,7 +78,7 @@ impl RaftNetworkV2<TypeConfig> for Line {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.raft()?.vote(request).await.map_err(lost)?)
+        Ok(self.raft()?.vote(request).await.map_err(unreachable_error)?)
     }
 
     async fn pre_vote(
@@ -86,7 +86,7 @@ impl RaftNetworkV2<TypeConfig> for Line {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.raft()?.pre_vote(request).await.map_err(lost)?)
+        Ok(self.raft()?.pre_vote(request).await.map_err(unreachable_error)?)
     }
 
     async fn full_snapshot(
@@ -96,7 +96,7 @@ impl RaftNetworkV2<TypeConfig> for Line {
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        Ok(self.raft()?.install_full_snapshot(vote, snapshot).await.map_err(lost)?)
+        Ok(self.raft()?.install_full_snapshot(vote, snapshot).await.map_err(unreachable_error)?)
     }
 }
 
@@ -107,7 +107,7 @@ struct Replica {
 }
 
 /// Starts a replica on the log in `directory`. It starts an election only when the test triggers one.
-async fn start(id: ReplicaId, folder: &Path, switchboard: &Switchboard, restore: bool) -> Replica {
+async fn start(id: ReplicaId, directory: &Path, network: &InProcessNetwork, restore: bool) -> Replica {
     let config = Config {
         heartbeat_interval: 50,
         election_timeout_min: 300,
@@ -117,19 +117,19 @@ async fn start(id: ReplicaId, folder: &Path, switchboard: &Switchboard, restore:
         enable_leader_restore: Some(restore),
         ..Config::default()
     };
-    let log = open_when_free(folder).await;
+    let log = open_when_free(directory).await;
     let machine = Machine::default();
     let config = Arc::new(config.validate().unwrap());
-    let raft = Raft::new(id, config, switchboard.clone(), log.clone(), machine.clone()).await.unwrap();
-    switchboard.replicas.lock().insert(id, raft.clone());
+    let raft = Raft::new(id, config, network.clone(), log.clone(), machine.clone()).await.unwrap();
+    network.replicas.lock().insert(id, raft.clone());
     Replica { raft, log, machine }
 }
 
 /// Opens the log, retrying until the tasks of the stopped replica have released it.
-async fn open_when_free(folder: &Path) -> LogStore {
-    let deadline = Instant::now() + LONG;
+async fn open_when_free(directory: &Path) -> LogStore {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        match open(folder) {
+        match open(directory) {
             Ok(log) => return log,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -137,10 +137,10 @@ async fn open_when_free(folder: &Path) -> LogStore {
     }
 }
 
-const LONG: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -155,7 +155,7 @@ fn payloads(replica: &Replica) -> Vec<String> {
 
 /// Writes `text` through whichever of `replicas` is the leader, retrying until one accepts it.
 async fn write(replicas: &[&Replica], text: &str) {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         for replica in replicas {
             let payload = Payload::from(text.as_bytes().to_vec());
@@ -171,12 +171,12 @@ async fn write(replicas: &[&Replica], text: &str) {
 
 /// Runs the scenario and returns the payloads that the restarted leader and one follower have applied.
 async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
-    let folders: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let switchboard = Switchboard::default();
+    let directories: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+    let network = InProcessNetwork::default();
     let mut replicas = Vec::new();
-    for (id, folder) in (1..).zip(&folders) {
-        LogStore::create(folder.path(), Identity { replica: id, store: StoreId(id.into()) }).unwrap();
-        replicas.push(start(id, folder.path(), &switchboard, restore).await);
+    for (id, directory) in (1..).zip(&directories) {
+        LogStore::create(directory.path(), Identity { replica: id, store: StoreId(id.into()) }).unwrap();
+        replicas.push(start(id, directory.path(), &network, restore).await);
     }
     let members = (1..=3).map(|id: ReplicaId| (id, Member { store_id: StoreId(id.into()), ..Member::default() }));
     replicas[0].raft.initialize(members.collect::<BTreeMap<_, _>>()).await.unwrap();
@@ -197,11 +197,11 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     wait_for("a commit by the followers", || replicas.iter().all(committed)).await;
 
     // Restart the leader before any other replica starts an election.
-    switchboard.replicas.lock().remove(&1);
+    network.replicas.lock().remove(&1);
     write_slowly.abort();
     leader.raft.shutdown().await.unwrap();
     drop(leader);
-    let back = start(1, folders[0].path(), &switchboard, restore).await;
+    let back = start(1, directories[0].path(), &network, restore).await;
     if restore {
         write(&[&back], "another").await;
     } else {

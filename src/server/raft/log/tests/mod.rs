@@ -36,13 +36,13 @@ fn identity() -> Identity {
 
 /// Creates an empty log in a temporary directory, which is deleted when the returned guard is dropped.
 fn new_store() -> (TempDir, LogStore) {
-    let folder = tempfile::tempdir().unwrap();
-    LogStore::create(folder.path(), identity()).unwrap();
-    let store = open(folder.path()).unwrap();
-    (folder, store)
+    let directory = tempfile::tempdir().unwrap();
+    LogStore::create(directory.path(), identity()).unwrap();
+    let store = open(directory.path()).unwrap();
+    (directory, store)
 }
 
-fn open(folder: &Path) -> Result<LogStore, OpenError> {
+fn open(directory: &Path) -> Result<LogStore, OpenError> {
     // Use a tiny journal, so that it wraps around often and some batches do not fit.
-    LogStore::open(folder, &LogOptions { journal: 8 << 10, ..LogOptions::default() })
+    LogStore::open(directory, &LogOptions { journal: 8 << 10, ..LogOptions::default() })
 }

@@ -18,42 +18,42 @@ fn options() -> LogOptions {
     LogOptions { journal: 4 << 20, ..LogOptions::default() }
 }
 
-fn open(folder: &Path) -> Result<LogStore, OpenError> {
-    LogStore::open(folder, &options())
+fn open(directory: &Path) -> Result<LogStore, OpenError> {
+    LogStore::open(directory, &options())
 }
 
 /// A running log after `ops`, and a copy in `before` that has the current journal and seal but RocksDB's files from
 /// before `ops`.
-struct Cut {
+struct PowerFailure {
     ops: Vec<Op>,
-    folder: TempDir,
+    directory: TempDir,
     before: TempDir,
     store: LogStore,
 }
 
-fn simulate_power_failure(seed: u64) -> Cut {
-    let (folder, store) = new_store();
+fn simulate_power_failure(seed: u64) -> PowerFailure {
+    let (directory, store) = new_store();
     drop(store);
-    fs::remove_file(folder.path().join("journal")).unwrap();
-    let mut store = open(folder.path()).unwrap();
+    fs::remove_file(directory.path().join("journal")).unwrap();
+    let mut store = open(directory.path()).unwrap();
     let before = tempfile::tempdir().unwrap();
-    copy_files(folder.path(), before.path());
+    copy_files(directory.path(), before.path());
     let ops = script(seed, 200);
     runtime().block_on(run(&mut store, &ops, |_| {}));
     for name in ["journal", "seal"] {
-        fs::copy(folder.path().join(name), before.path().join(name)).unwrap();
+        fs::copy(directory.path().join(name), before.path().join(name)).unwrap();
     }
-    Cut { ops, folder, before, store }
+    PowerFailure { ops, directory, before, store }
 }
 
 #[test]
-fn what_rocksdb_had_not_synced_is_in_the_journal() {
+fn journal_restores_writes_that_rocksdb_had_not_synced() {
     for seed in 0..6 {
-        let Cut { ops, folder, before, store } = cut(seed);
+        let PowerFailure { ops, directory, before, store } = simulate_power_failure(seed);
         // Test two cases: none of RocksDB's writes reached the disk, or all but a page in the middle did.
         let torn = tempfile::tempdir().unwrap();
-        copy_files(folder.path(), torn.path());
-        fs::copy(folder.path().join("journal"), torn.path().join("journal")).unwrap();
+        copy_files(directory.path(), torn.path());
+        fs::copy(directory.path().join("journal"), torn.path().join("journal")).unwrap();
         let written = fs::metadata(wal(torn.path())).unwrap().len();
         overwrite(&wal(torn.path()), written / 2, |bytes| bytes.fill(0), 512);
         drop(store);
@@ -68,33 +68,33 @@ fn what_rocksdb_had_not_synced_is_in_the_journal() {
 
 /// RocksDB silently continues with the next write-ahead log file if one is truncated at a batch boundary.
 #[test]
-fn a_hole_between_two_of_rocksdbs_files_is_filled() {
-    let (folder, store) = new_store();
+fn journal_fills_a_gap_between_wal_files() {
+    let (directory, store) = new_store();
     drop(store);
-    fs::remove_file(folder.path().join("journal")).unwrap();
+    fs::remove_file(directory.path().join("journal")).unwrap();
     let small = LogOptions { write_buffer: 64 << 10, gathers_for: Duration::ZERO, ..options() };
-    let mut store = LogStore::open(folder.path(), &small).unwrap();
+    let mut store = LogStore::open(directory.path(), &small).unwrap();
     let ops: Vec<Op> = (0..40).map(|index| Op::Append(vec![entry(1, index, 4_000)])).collect();
     let copy = tempfile::tempdir().unwrap();
     let (mut first, mut ends) = (None, Vec::new());
     for op in &ops {
         runtime().block_on(run(&mut store, std::slice::from_ref(op), |_| {}));
         wait_written(&store);
-        let present = wal(folder.path());
+        let present = wal(directory.path());
         let first = first.get_or_insert_with(|| present.clone());
         if present != *first {
             break;
         }
         // Copy the files now, before any table file contains these entries.
-        copy_files(folder.path(), copy.path());
+        copy_files(directory.path(), copy.path());
         ends.push(fs::metadata(&present).unwrap().len());
     }
-    let (first, second) = (first.unwrap(), wal(folder.path()));
+    let (first, second) = (first.unwrap(), wal(directory.path()));
     assert!(second != first && ends.len() > 5, "{ends:?}");
-    for name in [second.as_path(), &folder.path().join("journal"), &folder.path().join("seal")] {
-        fs::copy(name, copy.path().join(name.strip_prefix(folder.path()).unwrap())).unwrap();
+    for name in [second.as_path(), &directory.path().join("journal"), &directory.path().join("seal")] {
+        fs::copy(name, copy.path().join(name.strip_prefix(directory.path()).unwrap())).unwrap();
     }
-    let cut = fs::OpenOptions::new().write(true).open(copy.path().join(first.strip_prefix(folder.path()).unwrap()));
+    let cut = fs::OpenOptions::new().write(true).open(copy.path().join(first.strip_prefix(directory.path()).unwrap()));
     cut.unwrap().set_len(ends[ends.len() / 2]).unwrap();
     let found = runtime().block_on(Model::of(&mut open(copy.path()).unwrap()));
     assert_eq!(found, Model::after(&ops[..=ends.len()]));
@@ -102,11 +102,11 @@ fn a_hole_between_two_of_rocksdbs_files_is_filled() {
 
 /// Batches from before the large one must not be replayed, because the truncation among them would delete it.
 #[test]
-fn a_batch_too_large_for_the_journal_stays_between_the_others() {
-    let (folder, store) = new_store();
+fn replay_preserves_a_batch_that_bypassed_the_journal() {
+    let (directory, store) = new_store();
     drop(store);
-    fs::remove_file(folder.path().join("journal")).unwrap();
-    let mut store = LogStore::open(folder.path(), &LogOptions { journal: 64 << 10, ..LogOptions::default() }).unwrap();
+    fs::remove_file(directory.path().join("journal")).unwrap();
+    let mut store = LogStore::open(directory.path(), &LogOptions { journal: 64 << 10, ..LogOptions::default() }).unwrap();
     let append = |index, size| Op::Append(vec![entry(1, index, size)]);
     let ops = [append(0, 9), append(1, 9), Op::Truncate(log_id(1, 0)), append(1, 50_000), append(2, 9), append(3, 9)];
     let cut = tempfile::tempdir().unwrap();
@@ -114,27 +114,27 @@ fn a_batch_too_large_for_the_journal_stays_between_the_others() {
         runtime().block_on(run(&mut store, std::slice::from_ref(op), |_| {}));
         wait_written(&store);
         if at == 3 {
-            copy_files(folder.path(), cut.path());
+            copy_files(directory.path(), cut.path());
         }
     }
     for name in ["journal", "seal"] {
-        fs::copy(folder.path().join(name), cut.path().join(name)).unwrap();
+        fs::copy(directory.path().join(name), cut.path().join(name)).unwrap();
     }
     assert_eq!(runtime().block_on(Model::of(&mut open(cut.path()).unwrap())), Model::after(&ops));
 }
 
 /// Deleting the journal simulates release 23df20b, which does not know about it.
 #[test]
-fn without_the_journal_the_seal_tells() {
-    let Cut { before, .. } = cut(0);
+fn seal_detects_a_missing_journal() {
+    let PowerFailure { before, .. } = simulate_power_failure(0);
     fs::remove_file(before.path().join("journal")).unwrap();
     let error = open(before.path()).err().expect("it must not open");
     assert!(matches!(error.problem, Problem::BatchesLost { .. }), "{error}");
 }
 
 #[test]
-fn a_batch_that_nobody_has_is_missed() {
-    let Cut { before, .. } = cut(1);
+fn detects_a_batch_missing_from_journal_and_database() {
+    let PowerFailure { before, .. } = simulate_power_failure(1);
     // Remove the first record. The later ones prove that it had been synced.
     let journal = before.path().join("journal");
     let bytes = fs::read(&journal).unwrap();

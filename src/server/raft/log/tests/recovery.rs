@@ -17,11 +17,11 @@ use crate::raft::types::{Identity, StoreId, Vote, log_id};
 fn a_log_reopens_as_it_was_closed() {
     for seed in 0..12 {
         let ops = script(seed, 300);
-        let (folder, mut store) = new_store();
+        let (directory, mut store) = new_store();
         for part in [0..100, 100..101, 101..300] {
             runtime().block_on(run(&mut store, &ops[part.clone()], |_| {}));
             drop(store);
-            store = open(folder.path()).unwrap();
+            store = open(directory.path()).unwrap();
             let found = runtime().block_on(Model::of(&mut store));
             assert_eq!(found, Model::after(&ops[..part.end]), "seed {seed} after {}", part.end);
         }
@@ -30,13 +30,13 @@ fn a_log_reopens_as_it_was_closed() {
 }
 
 #[test]
-fn entries_that_left_memory_are_read_from_disk() {
-    let (folder, store) = new_store();
+fn evicted_entries_are_read_from_disk() {
+    let (directory, store) = new_store();
     drop(store);
     let small =
         LogOptions { tail_bytes: 2000, write_buffer: 64 << 10, gathers_for: Duration::ZERO, ..LogOptions::default() };
     runtime().block_on(async {
-        let mut store = LogStore::open(folder.path(), &small).unwrap();
+        let mut store = LogStore::open(directory.path(), &small).unwrap();
         let ops: Vec<Op> = (0..400).map(|n| Op::Append(vec![entry(1, 2 * n, 300), entry(1, 2 * n + 1, 300)])).collect();
         run(&mut store, &ops, |_| {}).await;
         let expected = Model::after(&ops);
@@ -56,14 +56,14 @@ fn entries_that_left_memory_are_read_from_disk() {
             assert_eq!(Model::of(&mut store).await, Model::after(&ops));
         }
         drop((store, reader));
-        let mut store = LogStore::open(folder.path(), &small).unwrap();
+        let mut store = LogStore::open(directory.path(), &small).unwrap();
         assert_eq!(Model::of(&mut store).await, Model::after(&ops));
     });
 }
 
 #[test]
-fn files_gather_only_while_a_replica_starts() {
-    let (folder, store) = new_store();
+fn compaction_is_deferred_only_during_startup() {
+    let (directory, store) = new_store();
     drop(store);
     let starts = LogOptions { write_buffer: 64 << 10, ..LogOptions::default() };
     let settled = LogOptions { settles_in: Duration::ZERO, ..starts.clone() };
@@ -72,14 +72,14 @@ fn files_gather_only_while_a_replica_starts() {
         files.and_then(|count| count.parse::<u32>().ok()).expect("RocksDB counts its files")
     };
     runtime().block_on(async {
-        let mut store = LogStore::open(folder.path(), &starts).unwrap();
+        let mut store = LogStore::open(directory.path(), &starts).unwrap();
         let mut appends = (0..1_000).map(|index| Op::Append(vec![entry(1, index, 20_000)]));
         while files(&store) < 10 {
             let append = appends.next().expect("files gather while a replica starts");
             run(&mut store, &[append], |_| {}).await;
         }
         drop(store);
-        let mut store = LogStore::open(folder.path(), &settled).unwrap();
+        let mut store = LogStore::open(directory.path(), &settled).unwrap();
         run(&mut store, &[appends.next().unwrap()], |_| {}).await;
         let deadline = Instant::now() + Duration::from_secs(30);
         while files(&store) >= 4 {
@@ -90,26 +90,26 @@ fn files_gather_only_while_a_replica_starts() {
 }
 
 #[test]
-fn the_commit_hint_never_passes_the_log() {
-    let (folder, mut store) = new_store();
+fn commit_index_is_clamped_to_the_log() {
+    let (directory, mut store) = new_store();
     runtime().block_on(async {
         run(&mut store, &[Op::Append(vec![entry(1, 0, 5), entry(1, 1, 5)])], |_| {}).await;
         store.save_committed(Some(log_id(1, 9))).await.unwrap();
     });
     drop(store);
-    let mut store = open(folder.path()).unwrap();
+    let mut store = open(directory.path()).unwrap();
     assert_eq!(runtime().block_on(store.read_committed()).unwrap(), Some(log_id(1, 1)));
 }
 
 #[test]
 fn only_a_fresh_log_is_empty() {
-    let (folder, mut store) = new_store();
+    let (directory, mut store) = new_store();
     assert!(store.is_empty());
     runtime().block_on(run(&mut store, &script(7, 12), |_| {}));
     assert!(!store.is_empty());
     drop(store);
-    assert!(!open(folder.path()).unwrap().is_empty());
-    assert!(LogStore::create(folder.path(), identity()).is_err(), "a log is never made over another");
+    assert!(!open(directory.path()).unwrap().is_empty());
+    assert!(LogStore::create(directory.path(), identity()).is_err(), "a log is never made over another");
 }
 
 fn problem(opened: Result<LogStore, OpenError>) -> Problem {
@@ -130,20 +130,20 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn parts_of_different_logs_or_times_do_not_open() {
-    let (folder, mut store) = new_store();
+fn rejects_mismatched_seal_and_database() {
+    let (directory, mut store) = new_store();
     let ops = script(3, 60);
     runtime().block_on(run(&mut store, &ops[..30], |_| {}));
     drop(store);
     let earlier = tempfile::tempdir().unwrap();
-    copy(folder.path(), earlier.path());
-    let mut store = open(folder.path()).unwrap();
+    copy(directory.path(), earlier.path());
+    let mut store = open(directory.path()).unwrap();
     runtime().block_on(run(&mut store, &ops[30..], |_| {}));
     drop(store);
 
     let mixed = tempfile::tempdir().unwrap();
     copy(earlier.path(), mixed.path());
-    fs::copy(folder.path().join("seal"), mixed.path().join("seal")).unwrap();
+    fs::copy(directory.path().join("seal"), mixed.path().join("seal")).unwrap();
     assert!(matches!(problem(open(mixed.path())), Problem::BatchesLost { .. }), "an old database under a newer seal");
 
     let other = tempfile::tempdir().unwrap();
@@ -158,14 +158,14 @@ fn parts_of_different_logs_or_times_do_not_open() {
 }
 
 /// Opens a closed log's database directly with RocksDB and applies `change`.
-fn meddle(folder: &Path, change: impl FnOnce(&DB)) {
-    let db = DB::open_default(folder.join("rows")).unwrap();
+fn modify_database(directory: &Path, change: impl FnOnce(&DB)) {
+    let db = DB::open_default(directory.join("rows")).unwrap();
     change(&db);
 }
 
 #[test]
-fn rows_changed_behind_the_logs_back_are_told() {
-    let (folder, mut store) = new_store();
+fn detects_rows_modified_outside_the_log() {
+    let (directory, mut store) = new_store();
     let appends = (0..6).map(|n| Op::Append(vec![entry(1, 2 * n, 9), entry(1, 2 * n + 1, 9)]));
     for op in [Op::Vote(Vote::new(1, 2))].into_iter().chain(appends).chain([Op::Vote(Vote::new(2, 2))]) {
         runtime().block_on(run(&mut store, &[op], |_| {}));
@@ -174,8 +174,8 @@ fn rows_changed_behind_the_logs_back_are_told() {
     drop(store);
     let changed = |what: &str, change: &dyn Fn(&DB)| {
         let copied = tempfile::tempdir().unwrap();
-        copy(folder.path(), copied.path());
-        meddle(copied.path(), change);
+        copy(directory.path(), copied.path());
+        modify_database(copied.path(), change);
         let problem = problem(open(copied.path()));
         println!("{what}: {problem}");
         problem
@@ -197,7 +197,7 @@ fn rows_changed_behind_the_logs_back_are_told() {
         db.put(key(8), left).unwrap();
     });
     // Changing every eighth byte covers the format, the chain value and all parts of an entry.
-    for at in (0..group_length(folder.path(), key(8))).step_by(8) {
+    for at in (0..group_length(directory.path(), key(8))).step_by(8) {
         broken("a changed byte in a group", 8, &|db| {
             let mut bytes = group(db, 8);
             bytes[at] ^= 0x20;
@@ -218,11 +218,11 @@ fn rows_changed_behind_the_logs_back_are_told() {
         db.put(row::HEAD, row::Head { number: head.number - 1, ..head }.encode()).unwrap();
     });
     assert!(matches!(wrong, Problem::BatchesLost { .. }));
-    open(folder.path()).unwrap();
+    open(directory.path()).unwrap();
 }
 
-fn group_length(folder: &Path, key: [u8; 9]) -> usize {
+fn group_length(directory: &Path, key: [u8; 9]) -> usize {
     let mut length = 0;
-    meddle(folder, |db| length = db.get(key).unwrap().unwrap().len());
+    modify_database(directory, |db| length = db.get(key).unwrap().unwrap().len());
     length
 }

@@ -75,9 +75,9 @@ impl Model {
 }
 
 /// A small random number generator (SplitMix64). The same seed produces the same script in the parent and the child.
-struct Dice(u64);
+struct SplitMix64(u64);
 
-impl Dice {
+impl SplitMix64 {
     fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -90,15 +90,15 @@ impl Dice {
 /// Generates `count` realistic requests. Most are appends, mixed with votes for new terms, truncations of uncommitted
 /// entries, and purges, some of which go past the end of the log as after a snapshot.
 pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
-    let mut dice = Dice(seed);
+    let mut rng = SplitMix64(seed);
     let mut model = Model::default();
     let mut term = 1;
     let mut ops = Vec::new();
     while ops.len() < count {
-        let op = match dice.below(12) {
+        let op = match rng.below(12) {
             0 => {
                 term += 1;
-                Op::Vote(Vote::new(term, 1 + dice.below(3)))
+                Op::Vote(Vote::new(term, 1 + rng.below(3)))
             }
             1 | 2 => match (model.last(), model.committed) {
                 (Some(last), committed) if committed != Some(last) => Op::Committed(last),
@@ -106,24 +106,24 @@ pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
             },
             3 => match (model.last(), model.committed) {
                 (Some(last), Some(committed)) if committed.index < last.index => {
-                    let keep = committed.index + dice.below(last.index - committed.index);
+                    let keep = committed.index + rng.below(last.index - committed.index);
                     let Some(entry) = model.entries.get(&keep) else { continue };
                     Op::Truncate(entry.log_id)
                 }
                 _ => continue,
             },
-            4 => match model.committed.and_then(|id| model.entries.get(&id.index.saturating_sub(dice.below(9)))) {
+            4 => match model.committed.and_then(|id| model.entries.get(&id.index.saturating_sub(rng.below(9)))) {
                 Some(entry) => Op::Purge(entry.log_id),
                 None => continue,
             },
-            5 if dice.below(4) == 0 => match model.last() {
-                Some(last) => Op::Purge(log_id(term, last.index + 1 + dice.below(20))),
+            5 if rng.below(4) == 0 => match model.last() {
+                Some(last) => Op::Purge(log_id(term, last.index + 1 + rng.below(20))),
                 None => continue,
             },
             _ => {
                 let first = model.last().map_or(0, |id| id.index + 1);
                 term = term.max(model.last().map_or(0, |id| term_of(&id)));
-                Op::Append((first..first + 1 + dice.below(4)).map(|index| entry(term, index, dice.below(90))).collect())
+                Op::Append((first..first + 1 + rng.below(4)).map(|index| entry(term, index, rng.below(90))).collect())
             }
         };
         model.apply(&op);
@@ -165,25 +165,25 @@ pub(super) fn is_synced(op: &Op) -> bool {
 
 /// Runs `ops` in bursts of a few requests and calls `acknowledged` with the number of requests that are durable.
 pub(super) async fn run(store: &mut LogStore, ops: &[Op], acknowledged: impl FnMut(usize)) {
-    run_noting(store, ops, |_| {}, acknowledged).await;
+    run_with_progress(store, ops, |_| {}, acknowledged).await;
 }
 
 /// Like [`run`], but also calls `submitting` with each request's number before submitting it.
-pub(super) async fn run_noting(
+pub(super) async fn run_with_progress(
     store: &mut LogStore,
     ops: &[Op],
     mut submitting: impl FnMut(usize),
     mut acknowledged: impl FnMut(usize),
 ) {
     let mut waiting = Vec::new();
-    for (at, op) in ops.iter().enumerate() {
-        submitting(at + 1);
+    for (index, op) in ops.iter().enumerate() {
+        submitting(index + 1);
         match submit(store, op).await {
-            Some(receiver) => waiting.push((at + 1, receiver)),
-            None if is_synced(op) => acknowledged(at + 1),
+            Some(receiver) => waiting.push((index + 1, receiver)),
+            None if is_synced(op) => acknowledged(index + 1),
             None => {}
         }
-        if waiting.len() > at % 5 {
+        if waiting.len() > index % 5 {
             for (number, receiver) in waiting.drain(..) {
                 receiver.await.unwrap().unwrap();
                 acknowledged(number);

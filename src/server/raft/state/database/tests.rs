@@ -12,12 +12,12 @@ use super::*;
 use crate::raft::types::{StoreId, log_id};
 
 /// The time after which opening is considered to hang. It normally takes milliseconds.
-const NEVER: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of a record header in the manifest, which holds a checksum, a length and a type.
-const HEADER: usize = 7;
+const HEADER_BYTES: usize = 7;
 
 /// Creates a database with a few entries. Each is flushed, so that the manifest has a record for it.
-fn specimen(path: &Path) -> AppliedRecord {
+fn create_sample_database(path: &Path) -> AppliedRecord {
     let database = Database::open(path, true).unwrap();
     database.set_identity(&Identity { replica: 1, store: StoreId(7) }).unwrap();
     let (mut state, mut record) = (State::default(), AppliedRecord::default());
@@ -55,7 +55,7 @@ fn load(path: &Path, what: &str) -> io::Result<AppliedRecord> {
         // After the deadline the receiver is gone.
         let _ = sender.send(loaded);
     });
-    answer.recv_timeout(NEVER).unwrap_or_else(|_| panic!("{what}: opening never ends"))
+    answer.recv_timeout(HANG_TIMEOUT).unwrap_or_else(|_| panic!("{what}: opening never ends"))
 }
 
 /// Returns a copy of the database `from` with one bit of its manifest flipped.
@@ -75,16 +75,16 @@ fn flipped(from: &Path, at: usize, bit: u8) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_flip_anywhere_in_the_manifest_is_told_or_harmless() {
-    let folder = tempfile::tempdir().unwrap();
-    let expected = specimen(folder.path());
-    assert_eq!(load(folder.path(), "whole").unwrap(), expected);
-    let bytes = fs::read(manifest(folder.path())).unwrap();
+fn bit_flip_in_the_manifest_is_detected_or_harmless() {
+    let directory = tempfile::tempdir().unwrap();
+    let expected = create_sample_database(directory.path());
+    assert_eq!(load(directory.path(), "whole").unwrap(), expected);
+    let bytes = fs::read(manifest(directory.path())).unwrap();
     let mut types = Vec::new();
     let mut at = 0;
-    while at + HEADER <= bytes.len() {
+    while at + HEADER_BYTES <= bytes.len() {
         types.push(at + 6);
-        at += HEADER + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
+        at += HEADER_BYTES + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
     }
     assert!(types.len() > 5, "the manifest has a record per flush");
     let every_bit = types.iter().flat_map(|at| (0..8).map(move |bit| (*at, bit)));
@@ -92,7 +92,7 @@ fn a_flip_anywhere_in_the_manifest_is_told_or_harmless() {
     let (mut refused, mut framed) = (0, 0);
     for (at, bit) in &flips {
         let what = format!("offset {at} bit {bit}");
-        let copy = flipped(folder.path(), *at, 1 << bit);
+        let copy = flipped(directory.path(), *at, 1 << bit);
         match load(copy.path(), &what) {
             Ok(found) => assert_eq!(found, expected, "{what}: it opened without complaint"),
             Err(error) => {
@@ -108,10 +108,10 @@ fn a_flip_anywhere_in_the_manifest_is_told_or_harmless() {
 
 #[test]
 fn a_checkpoint_that_would_hang_is_refused_too() {
-    let folder = tempfile::tempdir().unwrap();
-    specimen(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    create_sample_database(directory.path());
     // Change the first record's type from 1 (a full record) to 5 (a full record in a recycled file).
-    let copy = flipped(folder.path(), 6, 4);
+    let copy = flipped(directory.path(), 6, 4);
     let error = open_checkpoint(copy.path()).map(|_| ()).unwrap_err();
     assert!(error.to_string().contains("which Remuda never writes"), "{error}");
 }
