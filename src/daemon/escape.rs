@@ -28,7 +28,11 @@ fn escape(text: &str, keep: fn(char) -> bool, format_escape: fn(u32) -> String) 
     }
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
-        if needs_escape(character) { escaped.push_str(&format_escape(character.into())) } else { escaped.push(character) }
+        if needs_escape(character) {
+            escaped.push_str(&format_escape(character.into()))
+        } else {
+            escaped.push(character)
+        }
     }
     Cow::Owned(escaped)
 }

@@ -41,7 +41,9 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
         }
         // A bare file name such as `~build.json` does not refer to a home directory.
         [b'~', ..] if parts.next().is_some() => {
-            Err("begins with ~user, which is not expanded: write the path in full, or prefix it with ./ if the directory name starts with ~".to_owned())
+            Err("begins with ~user, which is not expanded: write the path in full, \
+                 or prefix it with ./ if the directory name starts with ~"
+                .to_owned())
         }
         _ => Ok(path.to_owned()),
     }
@@ -67,9 +69,12 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
             return Ok(None);
         }
         let directory_metadata = fs::metadata(&directory)?;
-        if directory_metadata.mode() & STICKY_WORLD_WRITABLE == STICKY_WORLD_WRITABLE && ![rustix::process::geteuid().as_raw(), directory_metadata.uid()].contains(&link.uid())
+        if directory_metadata.mode() & STICKY_WORLD_WRITABLE == STICKY_WORLD_WRITABLE
+            && ![rustix::process::geteuid().as_raw(), directory_metadata.uid()].contains(&link.uid())
         {
-            return Err(io::Error::other("is another user's link in a world-writable directory, so it is not followed"));
+            return Err(io::Error::other(
+                "is another user's link in a world-writable directory, so it is not followed",
+            ));
         }
         path = directory.join(fs::read_link(&path)?);
     }
@@ -189,7 +194,10 @@ mod tests {
         make_private_folder(&private_dir).unwrap();
         make_private_folder(&private_dir).unwrap();
         let mode = |directory: &Path| fs::metadata(directory).unwrap().permissions().mode() & 0o777;
-        assert_eq!([&private_dir, private_dir.parent().unwrap(), &temp_dir.path().join("lib")].map(mode), [0o700, 0o755, 0o755]);
+        assert_eq!(
+            [&private_dir, private_dir.parent().unwrap(), &temp_dir.path().join("lib")].map(mode),
+            [0o700, 0o755, 0o755]
+        );
         fs::write(private_dir.join("file"), "").unwrap();
         assert!(make_private_folder(&private_dir.join("file")).is_err());
     }

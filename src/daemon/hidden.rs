@@ -29,11 +29,14 @@ fn sandbox_hint(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String
         ));
     }
     if mount.root.contains("/systemd/inaccessible/") {
-        return Some(format!("This service is not allowed to access {mount_point} (ProtectHome=yes in its unit): choose another directory"));
+        return Some(format!(
+            "This service is not allowed to access {mount_point} (ProtectHome=yes in its unit): choose another directory"
+        ));
     }
     let read_only = kind == io::ErrorKind::ReadOnlyFilesystem && mount.is_read_only_bind;
-    read_only
-        .then(|| format!("{mount_point} is read-only for this service (ProtectSystem= in its unit): choose another directory"))
+    read_only.then(|| {
+        format!("{mount_point} is read-only for this service (ProtectSystem= in its unit): choose another directory")
+    })
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
@@ -49,7 +52,8 @@ struct Mount<'a> {
 impl Mount<'_> {
     fn parse(line: &str) -> Option<Mount<'_>> {
         let fields: Vec<&str> = line.split(' ').collect();
-        let (root, mount_point, options, superblock_options) = (fields.get(3)?, fields.get(4)?, fields.get(5)?, fields.last()?);
+        let (root, mount_point, options, superblock_options) =
+            (fields.get(3)?, fields.get(4)?, fields.get(5)?, fields.last()?);
         let has = |options: &str, wanted| options.split(',').any(|option| option == wanted);
         Some(Mount { root, mount_point, is_read_only_bind: has(options, "ro") && has(superblock_options, "rw") })
     }
@@ -74,7 +78,11 @@ mod tests {
         assert!(sandbox_hint("/home/ops/backups", io::ErrorKind::PermissionDenied).contains("ProtectHome"));
         assert!(sandbox_hint("/usr/backups", io::ErrorKind::ReadOnlyFilesystem).contains("ProtectSystem"));
         assert_eq!(sandbox_hint("/usr/backups", io::ErrorKind::NotFound), "");
-        assert_eq!(sandbox_hint("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem), "", "the file system is read-only for everyone");
+        assert_eq!(
+            sandbox_hint("/mnt/old/backups", io::ErrorKind::ReadOnlyFilesystem),
+            "",
+            "the file system is read-only for everyone"
+        );
         assert_eq!(sandbox_hint("/tmpfiles", io::ErrorKind::NotFound), "");
         let error = explain(Path::new("/none/x"), &io::ErrorKind::NotFound.into()).to_string();
         assert!(error.starts_with("/none/x: "), "{error}");

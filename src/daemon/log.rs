@@ -47,7 +47,8 @@ static IS_SERVICE: AtomicBool = AtomicBool::new(false);
 /// Fails if the thread cannot be spawned or standard error cannot be duplicated.
 pub fn start(is_service: bool) -> io::Result<()> {
     let mut writer = Writer::new(&LOG, Stderr::open(is_service)?);
-    let report_lost = |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
+    let report_lost =
+        |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
     thread::Builder::new().name("log".to_owned()).spawn(move || {
         loop {
             writer.write(report_lost);

@@ -182,7 +182,11 @@ impl Schema {
         let mut settings = Settings { values: Table::new(), origins: BTreeMap::new(), file: None };
         for key in self.keys {
             if let Unset::Default(text) = key.unset {
-                insert_at_path(&mut settings.values, key.path, key.form.parse(text).expect("the schema's default values are valid"));
+                insert_at_path(
+                    &mut settings.values,
+                    key.path,
+                    key.form.parse(text).expect("the schema's default values are valid"),
+                );
             }
         }
         settings

@@ -90,7 +90,8 @@ impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for CoalescedWri
             let pending_yield = Arc::<YieldSignal>::default();
             // Yield with a separate waker, which tokio calls after all runnable tasks. The task's own waker also fires
             // whenever one of them has something to write.
-            let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&pending_yield))));
+            let _ =
+                pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&pending_yield))));
             self.pending_yield = Some(pending_yield);
         }
         if let Some(pending_yield) = &self.pending_yield {

@@ -67,7 +67,9 @@ impl PemFile {
     pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
         let (mut roots, text) = (RootCertStore::empty(), self.text());
         for (line, der) in self.certificates_of(&self.sections(&text)?)? {
-            roots.add(der).map_err(|error| self.error_with_path(format!("line {line}: this CA cannot be used: {error}")))?;
+            roots
+                .add(der)
+                .map_err(|error| self.error_with_path(format!("line {line}: this CA cannot be used: {error}")))?;
         }
         Ok(roots)
     }
@@ -79,12 +81,15 @@ impl PemFile {
     /// Fails if a certificate or the key is damaged, or if no certificate matches the key.
     pub(crate) fn with_key(&self, key: &Self) -> Result<CertifiedKey, TlsError> {
         let signing_key = provider().key_provider.load_private_key(key.private_key()?).map_err(|_| {
-            key.error_with_path("the key type is not supported: use RSA with 2,048 to 4,096 bits, ECDSA P-256 or P-384, or Ed25519")
+            key.error_with_path(
+                "the key type is not supported: use RSA with 2,048 to 4,096 bits, ECDSA P-256 or P-384, or Ed25519",
+            )
         })?;
         let mut chain = self.certificates()?;
         let own = chain.iter().position(|der| key_matches(&signing_key, der));
-        let own =
-            own.ok_or_else(|| key.error_with_path(format!("it is not the key of the certificate in {}", self.path.display())))?;
+        let own = own.ok_or_else(|| {
+            key.error_with_path(format!("it is not the key of the certificate in {}", self.path.display()))
+        })?;
         chain[..=own].rotate_right(1);
         Ok(CertifiedKey::new(chain, signing_key))
     }
@@ -104,9 +109,9 @@ impl PemFile {
             return Err(self.error_with_path(format!("{why}: `openssl pkey -in {file} -out NEW` removes it")));
         }
         if found.label.starts_with("OPENSSH") {
-            return Err(
-                self.error_with_path("the key is in OpenSSH format: copy it, and convert the copy with `ssh-keygen -p -m PKCS8 -f COPY`")
-            );
+            return Err(self.error_with_path(
+                "the key is in OpenSSH format: copy it, and convert the copy with `ssh-keygen -p -m PKCS8 -f COPY`",
+            ));
         }
         found.decode(found.label).map_err(|why| self.error_with_path(why))
     }
@@ -129,7 +134,8 @@ impl PemFile {
         for section in sections {
             let command = match section.label {
                 "CERTIFICATE" | "X509 CERTIFICATE" => {
-                    let der: CertificateDer<'static> = section.decode("CERTIFICATE").map_err(|why| self.error_with_path(why))?;
+                    let der: CertificateDer<'static> =
+                        section.decode("CERTIFICATE").map_err(|why| self.error_with_path(why))?;
                     let is_damaged = matches!(
                         ParsedCertificate::try_from(&der),
                         Err(Error::InvalidCertificate(CertificateError::BadEncoding))
@@ -146,9 +152,9 @@ impl PemFile {
                 _ => continue,
             };
             let (line, label, file) = (section.line, section.label, self.path.display());
-            return Err(
-                self.error_with_path(format!("line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"))
-            );
+            return Err(self.error_with_path(format!(
+                "line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"
+            )));
         }
         if found.is_empty() { Err(self.missing_error(sections, "certificate")) } else { Ok(found) }
     }

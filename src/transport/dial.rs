@@ -87,12 +87,14 @@ impl Dialer {
     pub fn to_replicas(files: &ReplicaFiles, or_plain: bool) -> Result<Self, TlsError> {
         let name = files.server_name()?;
         let files = Files::open(files.paths(), move |contents, previous: Option<&ClientTls>| {
-            let (identity, roots) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.client_chain[..]))?;
+            let (identity, roots) =
+                ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.client_chain[..]))?;
             let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_root_certificates(roots);
             let client_chain = identity.cert.clone();
             let config = finish_config(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
-            let trust = Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            let trust =
+                Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
             Ok(ClientTls { config, client_chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: files, or_plain })
@@ -143,7 +145,9 @@ impl Dialer {
             Err(error) if self.or_plain && error.kind == DialErrorKind::NotTls => {
                 connect_tcp(&uri, limit).await.map(Connection::plain)
             }
-            Err(error) if error.kind == DialErrorKind::CertificateRejected => Err(error.with_reload_error(self.refused())),
+            Err(error) if error.kind == DialErrorKind::CertificateRejected => {
+                Err(error.with_reload_error(self.refused()))
+            }
             result => result,
         }
     }
@@ -201,7 +205,12 @@ impl ClientTls {
         };
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(stream) => stream?,
-            Err(_) => return Err(DialError { kind: DialErrorKind::Unreachable, message: "no TLS handshake in time".to_owned() }),
+            Err(_) => {
+                return Err(DialError {
+                    kind: DialErrorKind::Unreachable,
+                    message: "no TLS handshake in time".to_owned(),
+                });
+            }
         };
         Ok(Connection::secure(TlsStream::Client(stream), self.trust.as_ref()))
     }
@@ -248,7 +257,10 @@ fn finish_config(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 /// An error from opening a connection. No request was sent on it.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{message}")] pub struct DialError { kind: DialErrorKind, message: String,
+#[error("{message}")]
+pub struct DialError {
+    kind: DialErrorKind,
+    message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -176,7 +176,9 @@ impl ReplicaFiles {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
         let verifier = verifier.map_err(|error| ca.error_with_path(error))?;
         match verifier.verify_client_cert(&identity.cert[0], &identity.cert[1..], UnixTime::now()) {
-            Err(error) if words::describe_date_error(&error).is_none() => Err(cert.error_with_path(words::describe_handshake_error(&error))),
+            Err(error) if words::describe_date_error(&error).is_none() => {
+                Err(cert.error_with_path(words::describe_handshake_error(&error)))
+            }
             Ok(_) | Err(_) => Ok((identity, roots)),
         }
     }
@@ -184,7 +186,11 @@ impl ReplicaFiles {
 
 /// Verifies that one of `roots` signed `chain` and that it is valid at the time `at`. The chain begins with the
 /// end-entity certificate.
-pub(crate) fn verify_chain(chain: &[CertificateDer<'static>], roots: &RootCertStore, at: UnixTime) -> Result<(), Error> {
+pub(crate) fn verify_chain(
+    chain: &[CertificateDer<'static>],
+    roots: &RootCertStore,
+    at: UnixTime,
+) -> Result<(), Error> {
     let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     let own = ParsedCertificate::try_from(own)?;
     let algorithms = provider().signature_verification_algorithms.all;
@@ -207,7 +213,9 @@ pub(crate) fn trusted_cas(content: &PemFile) -> Result<RootCertStore, TlsError> 
     if content.certificates()?.iter().any(is_trust_anchor) {
         return content.roots();
     }
-    Err(content.error_with_path("it contains a server certificate but no CA certificate: use the certificate of the CA that signed it"))
+    Err(content.error_with_path(
+        "it contains a server certificate but no CA certificate: use the certificate of the CA that signed it",
+    ))
 }
 
 /// Checks that the certificate chain `new` may replace the one in use. A certificate that is not valid yet is held back
@@ -221,9 +229,12 @@ pub(crate) fn check_replacement(
     cert: &PemFile,
 ) -> Result<(), TlsError> {
     // Dates are checked before the issuer, so an empty root store is enough.
-    let date_problem = |chain: &[_]| words::describe_date_error(&verify_chain(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
+    let date_problem =
+        |chain: &[_]| words::describe_date_error(&verify_chain(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
     match date_problem(new) {
-        Some(why) if previous.is_some_and(|previous| date_problem(previous).is_none()) => Err(cert.error_with_path(why)),
+        Some(why) if previous.is_some_and(|previous| date_problem(previous).is_none()) => {
+            Err(cert.error_with_path(why))
+        }
         _ => Ok(()),
     }
 }
@@ -263,7 +274,9 @@ mod tests {
                 began.send(()).unwrap();
                 waits.lock().recv().unwrap();
             }
-            Ok(text) }); let files = files.unwrap();
+            Ok(text)
+        });
+        let files = files.unwrap();
         write("2");
         thread::scope(|scope| {
             scope.spawn(|| files.reload());

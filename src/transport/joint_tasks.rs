@@ -218,7 +218,12 @@ mod tests {
     async fn receive(receiver: &mut mpsc::UnboundedReceiver<usize>, count: usize) -> Vec<usize> {
         let mut all = Vec::new();
         for _ in 0..count {
-            all.push(timeout(TEST_TIMEOUT, receiver.recv()).await.expect("a future does not run").expect("all futures are gone"));
+            all.push(
+                timeout(TEST_TIMEOUT, receiver.recv())
+                    .await
+                    .expect("a future does not run")
+                    .expect("all futures are gone"),
+            );
         }
         all.sort_unstable();
         all

@@ -169,8 +169,10 @@ impl Door {
             let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_client_cert_verifier(verifier);
             let chain = identity.cert.clone();
-            let config = finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
-            let trust = Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            let config =
+                finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
+            let trust =
+                Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
             Ok(ServerTls { config, chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
@@ -225,7 +227,8 @@ impl Door {
         let Some(tls) = &self.tls else { return Ok(self.plain(stream)) };
         let from = stream.peer_addr();
         let connection = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, self.handshake(tls, stream)).await;
-        let connection = connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
+        let connection =
+            connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
         if let (Err(why), Ok(from)) = (&connection, from) {
             self.log_rejection(from, why);
         }
@@ -247,7 +250,8 @@ impl Door {
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
         let side = tls.current().await;
-        let stream = TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::explain_io_error)?;
+        let stream =
+            TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::explain_io_error)?;
         if let Some(name) = &side.name {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
             let shown = shown.ok_or(rustls::Error::NoCertificatesPresented);
@@ -259,7 +263,11 @@ impl Door {
 
     fn plain(&self, stream: TcpStream) -> Connection {
         self.plain.fetch_add(1, Ordering::Relaxed);
-        Connection { io: Either::Left(stream), distrusted: None, _counted: Some(ConnectionCountGuard(Arc::clone(&self.plain))) }
+        Connection {
+            io: Either::Left(stream),
+            distrusted: None,
+            _counted: Some(ConnectionCountGuard(Arc::clone(&self.plain))),
+        }
     }
 
     /// Logs why a connection was rejected, unless another rejection was logged recently.

@@ -94,16 +94,18 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     let (authority, key) = (PemFile::of(Path::new("ca.pem"), &ca.cert), PemFile::of(Path::new("ca.key"), &ca.key));
     let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
-        key.error_with_path(format!("the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format, which `{command}` produces"))
+        key.error_with_path(format!(
+            "the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format. \
+             To convert it to PKCS#8, run `{command}`"
+        ))
     })?;
-    let issuer =
-        Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key).map_err(|error| authority.error_with_path(error))?;
+    let issuer = Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key)
+        .map_err(|error| authority.error_with_path(error))?;
     let ends = describe_all(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
     if ends < SystemTime::now() {
         let ended = humantime::format_rfc3339_seconds(ends);
-        return Err(
-            authority.error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`"))
-        );
+        return Err(authority
+            .error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`")));
     }
     let mut names: Vec<String> = hosts.to_vec();
     names.extend(LOOPBACK.iter().map(|host| (*host).to_owned()).filter(|host| !hosts.contains(host)));
@@ -225,7 +227,10 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
     let content = PemFile::of(name, text);
     let date_error = check_dates(&content.certificates()?, &[]).err();
-    Ok((describe_all(&content)?, date_error.map(|error| content.error_with_path(words::describe_handshake_error(&error)))))
+    Ok((
+        describe_all(&content)?,
+        date_error.map(|error| content.error_with_path(words::describe_handshake_error(&error))),
+    ))
 }
 
 /// Returns the fingerprint of the first certificate in the PEM `text`.
@@ -283,7 +288,8 @@ fn describe_all(content: &PemFile) -> Result<Vec<Description>, TlsError> {
 }
 
 fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
-    let (_, found) = x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
+    let (_, found) =
+        x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
     let names = found.subject_alternative_name().map_err(|error| format!("a certificate's names: {error}"))?;
     let names = names.map(|names| names.value.general_names.iter().filter_map(host).collect()).unwrap_or_default();
     let moment = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));
@@ -327,7 +333,12 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// Creates a test certificate, which is a CA unless its name is `own`. Without a signer, it is self-signed.
-    fn make_certificate(name: &str, key: &KeyPair, until: SystemTime, signer: Option<(&str, &KeyPair)>) -> CertificateDer<'static> {
+    fn make_certificate(
+        name: &str,
+        key: &KeyPair,
+        until: SystemTime,
+        signer: Option<(&str, &KeyPair)>,
+    ) -> CertificateDer<'static> {
         let ca = |name: &str, key: &KeyPair| {
             let mut params = params(&[], name, key).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -40,7 +40,8 @@ pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
             let after = after.strip_prefix(&format!("END {label}{DASHES}"))?;
             Some((Section { line, label, body }, after))
         });
-        let (section, after) = section.ok_or_else(|| format!("line {line}: this BEGIN line has no matching END line"))?;
+        let (section, after) =
+            section.ok_or_else(|| format!("line {line}: this BEGIN line has no matching END line"))?;
         line += count_newlines(&rest[offset..rest.len() - after.len()]);
         rest = after;
         found.push(section);
@@ -65,7 +66,8 @@ impl Section<'_> {
     pub(crate) fn decode<T: PemObject>(&self, label: &str) -> Result<T, String> {
         let is_invalid = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
         if let Some(offset) = self.body.find(is_invalid) {
-            let (line, invalid) = (self.line + count_newlines(&self.body[..offset]), self.body[offset..].chars().next());
+            let (line, invalid) =
+                (self.line + count_newlines(&self.body[..offset]), self.body[offset..].chars().next());
             return Err(format!("line {line}: unexpected character {:?}", invalid.unwrap_or_default()));
         }
         let body: String = self.body.split_whitespace().collect();

@@ -141,9 +141,18 @@ async fn client_accepts_trusted_servers_and_explains_rejections() {
     other.good("other");
     let client = ours.trusted();
     assert!(connect_and_read_greeting(&client, &serve(ours.door("good")).await).await.unwrap().is_secure());
-    assert_fails_with(connect_and_read_greeting(&client, &serve(ours.door("old")).await).await, "its certificate expired at");
-    assert_fails_with(connect_and_read_greeting(&client, &serve(ours.door("early")).await).await, "this host's clock says");
-    assert_fails_with(connect_and_read_greeting(&client, &serve(other.door("other")).await).await, "not signed by a CA that is trusted here");
+    assert_fails_with(
+        connect_and_read_greeting(&client, &serve(ours.door("old")).await).await,
+        "its certificate expired at",
+    );
+    assert_fails_with(
+        connect_and_read_greeting(&client, &serve(ours.door("early")).await).await,
+        "this host's clock says",
+    );
+    assert_fails_with(
+        connect_and_read_greeting(&client, &serve(other.door("other")).await).await,
+        "not signed by a CA that is trusted here",
+    );
     assert_fails_with(
         connect_and_read_greeting(&client, &serve_at("127.0.0.2:0", ours.door("good")).await).await,
         "127.0.0.1, ::1, replica.remuda.internal, not for 127.0.0.2",
@@ -164,10 +173,16 @@ fn write_third_party_certificate(ours: &Authority, name: &str, names: &[&str], p
 async fn explains_problems_in_third_party_certificates() {
     let ours = Authority::new();
     write_third_party_certificate(&ours, "nameless", &[], ExtendedKeyUsagePurpose::ServerAuth);
-    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve(ours.door("nameless")).await).await, "it has no Subject Alternative Name");
+    assert_fails_with(
+        connect_and_read_greeting(&ours.trusted(), &serve(ours.door("nameless")).await).await,
+        "it has no Subject Alternative Name",
+    );
     // Common mistakes are to serve the CA's certificate, or to trust the server's certificate as the CA.
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
-    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve(ours.door("ca")).await).await, "that of a CA, which may only sign others");
+    assert_fails_with(
+        connect_and_read_greeting(&ours.trusted(), &serve(ours.door("ca")).await).await,
+        "that of a CA, which may only sign others",
+    );
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
     assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
     write_third_party_certificate(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
@@ -182,7 +197,10 @@ async fn explains_problems_in_third_party_certificates() {
 async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
     let ours = Authority::new();
     ours.good("r");
-    assert_fails_with(connect_and_read_greeting(&ours.trusted(), &serve_http2().await).await, "it speaks plain text, not TLS");
+    assert_fails_with(
+        connect_and_read_greeting(&ours.trusted(), &serve_http2().await).await,
+        "it speaks plain text, not TLS",
+    );
 
     // HTTP/2 and HTTP/1 clients are rejected in their own protocols, unless the port allows plaintext.
     let uri = serve(ours.door("r")).await;
@@ -193,7 +211,10 @@ async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
     for method in ["GET", "POST", "PUT", "PATCH", "PROPFIND"] {
         let response = send_plaintext(&uri, format!("{method} / HTTP/1.1\r\n\r\n").as_bytes()).await;
         let response = String::from_utf8_lossy(&response).into_owned();
-        assert!(response.starts_with("HTTP/1.1 400 ") && response.contains("this port takes TLS only"), "{method}: {response}");
+        assert!(
+            response.starts_with("HTTP/1.1 400 ") && response.contains("this port takes TLS only"),
+            "{method}: {response}"
+        );
         assert!(response.ends_with("use an https:// address\n"), "{response}");
     }
 
@@ -257,14 +278,25 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
     ours.replica("foreign", &[], "replica.other.internal", Validity::days(1));
     other.good("c");
     let uri = serve(Door::for_replicas(&ours.files("a")).unwrap()).await;
-    assert!(connect_and_read_greeting(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri).await.unwrap().is_secure());
+    assert!(
+        connect_and_read_greeting(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri)
+            .await
+            .unwrap()
+            .is_secure()
+    );
     assert_fails_with(connect_and_read_greeting(&ours.trusted(), &uri).await, "CertificateRequired");
 
     // With different CAs, neither side accepts the other. If the client trusts both CAs, the server still rejects it.
-    assert_fails_with(connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "not signed by a CA");
+    assert_fails_with(
+        connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await,
+        "not signed by a CA",
+    );
     let both = format!("{}{}", ours.ca.cert, other.ca.cert);
     fs::write(other.path("ca.pem"), both).unwrap();
-    assert_fails_with(connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await, "it does not accept");
+    assert_fails_with(
+        connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await,
+        "it does not accept",
+    );
 
     // A replica of another cluster is rejected even under the same CA.
     let foreign = ReplicaFiles { name: "replica.other.internal".to_owned(), ..ours.files("foreign") };
@@ -307,7 +339,10 @@ async fn an_agent_is_known_by_its_fingerprint() {
     let uri = serve(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let dialer = |text: &str| Dialer::to_certificate(make::fingerprint(name, text).unwrap());
     assert!(connect_and_read_greeting(&dialer(&own), &uri).await.unwrap().is_secure());
-    assert_fails_with(connect_and_read_greeting(&dialer(&other), &uri).await, "does not have the fingerprint that it announced");
+    assert_fails_with(
+        connect_and_read_greeting(&dialer(&other), &uri).await,
+        "does not have the fingerprint that it announced",
+    );
 }
 
 /// Keeps connecting for longer than the reload interval, and asserts that each connection succeeds.
@@ -346,7 +381,10 @@ async fn connection_error_mentions_failed_ca_reload() {
     other.good("r");
     let (client, uri) = (ours.trusted(), serve(other.door("r")).await);
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
-    let why = retry_until_some(async || connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("not in use"))).await;
+    let why = retry_until_some(async || {
+        connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("not in use"))
+    })
+    .await;
     assert!(why.contains("not signed by a CA that is trusted here; changed files"), "{why}");
     assert!(why.contains("ca.pem: line 1: this BEGIN line has no matching END line"), "{why}");
 }
@@ -359,7 +397,8 @@ async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
     new.good("b");
     let door = Door::for_replicas(&old.files("a")).unwrap();
     let uri = serve(door.clone()).await;
-    let mut first = connect_and_read_greeting(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
+    let mut first =
+        connect_and_read_greeting(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
 
     // First trust both CAs, and then give the server a certificate from the new one.
     let both = format!("{}{}", old.ca.cert, new.ca.cert);

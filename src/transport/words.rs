@@ -47,10 +47,18 @@ pub(crate) fn describe_date_error(error: &Error) -> Option<String> {
 fn describe_certificate_error(problem: &CertificateError) -> String {
     match problem {
         CertificateError::ExpiredContext { time, not_after } => {
-            format!("its certificate expired at {}, and this host's clock says {}", format_date(*not_after), format_date(*time))
+            format!(
+                "its certificate expired at {}, and this host's clock says {}",
+                format_date(*not_after),
+                format_date(*time)
+            )
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("its certificate begins at {}, and this host's clock says {}", format_date(*not_before), format_date(*time))
+            format!(
+                "its certificate begins at {}, and this host's clock says {}",
+                format_date(*not_before),
+                format_date(*time)
+            )
         }
         // A bad signature comes from a CA that has the name of a trusted one but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {

@@ -83,7 +83,8 @@ impl Form {
         let value = match (self, found.get_ref()) {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
-                u64::from_str_radix(&digits, number.radix()).map_or_else(|_| self.invalid_value(&digits), |n| self.number(n))
+                u64::from_str_radix(&digits, number.radix())
+                    .map_or_else(|_| self.invalid_value(&digits), |n| self.number(n))
             }
             (Form::Flag, DeValue::Boolean(flag)) => Ok(Value::Boolean(*flag)),
             (Form::Path | Form::Address | Form::Word(_), DeValue::String(text)) => self.string(text),

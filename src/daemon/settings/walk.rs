@@ -61,7 +61,11 @@ impl Walk<'_> {
             self.record_origin(&path, offset);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
                 Some(key) => row.extend(self.value(key, &path, value).map(|value| (name.get_ref().to_string(), value))),
-                None => self.report_problem(&path, offset, self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref()))),
+                None => self.report_problem(
+                    &path,
+                    offset,
+                    self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref())),
+                ),
             }
         }
         for key in self.schema.keys.iter().filter(|key| key.unset == Unset::Refused) {

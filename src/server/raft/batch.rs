@@ -176,8 +176,13 @@ impl Batcher {
             return (count, Err(not_accepted("the leader's queue is full")));
         };
         let (answers, wait) = oneshot::channel();
-        let sent =
-            self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers }, _permits: capacity });
+        let sent = self.queue.send(QueueItem {
+            requests,
+            term,
+            deadline,
+            answer: Caller { count, answers },
+            _permits: capacity,
+        });
         (count, sent.map(|()| wait).map_err(|_| not_accepted("the replica is stopping")))
     }
 }
@@ -317,7 +322,12 @@ impl FrameSlots {
 
     /// Moves items from `queue` into `gathered` until a frame may be sent, and returns a slot for it. Returns `None` if
     /// this replica is not the leader or has lost its quorum.
-    async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<FrameSlot> {
+    async fn next(
+        &mut self,
+        clock: &Clock,
+        queue: &mut Queue,
+        gathered: &mut VecDeque<QueueItem>,
+    ) -> Option<FrameSlot> {
         loop {
             let term = clock.leads_in().filter(|_| !clock.has_lost_quorum())?;
             if self.term != Some(term) {

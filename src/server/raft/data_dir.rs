@@ -45,8 +45,8 @@ pub enum DataDirError {
     /// This process runs as root, but the directory is used by another user, who could not read the files that root
     /// would create.
     #[error(
-        "{} is used by user {owner}, who could not access files that root creates there: run this as `sudo -u '#{owner}' remuda ..`. If root is \
-         to use it from now on: `chown -R root {}`", .path.display(), .path.display()
+        "{} is used by user {owner}, who could not access files that root creates there: run this as \
+         `sudo -u '#{owner}' remuda ..`. If root is to use it from now on: `chown -R root {}`", .path.display(), .path.display()
     )]
     OtherUser {
         /// The path of the data directory.
@@ -56,8 +56,8 @@ pub enum DataDirError {
     },
     /// The directory contains a file that belongs to another user and that this process cannot access.
     #[error(
-        "{} belongs to user {owner}, and the current user cannot access it. This happens after the replica was run as root. To take the files \
-         back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
+        "{} belongs to user {owner}, and the current user cannot access it. This happens after the replica was run as root. \
+         To take the files back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
     )]
     Foreign {
         /// The path of the inaccessible file or directory.
@@ -227,9 +227,10 @@ impl DataDir {
     pub fn check(&self, part: &'static str, found: Option<Identity>) -> Result<(), DataDirError> {
         match found {
             Some(found) if found == self.identity => Ok(()),
-            Some(found) => {
-                Err(DataDirError::Damaged(format!("{part} belongs to {found:?}, but the directory belongs to {:?}", self.identity)))
-            }
+            Some(found) => Err(DataDirError::Damaged(format!(
+                "{part} belongs to {found:?}, but the directory belongs to {:?}",
+                self.identity
+            ))),
             None => Err(DataDirError::Damaged(format!("{part} holds no identity"))),
         }
     }

@@ -45,8 +45,15 @@ pub(super) async fn run(node: Node) {
     let shared = Arc::clone(&node.inner.shared);
     let mut ticks = ticks::every(TICK);
     let membership = StoredMembership::default();
-    let mut driver =
-        Driver { node, membership, bootstrap: None, proposed_at: None, last_leader_term: None, outdated_at: 0, purge_end: 0 };
+    let mut driver = Driver {
+        node,
+        membership,
+        bootstrap: None,
+        proposed_at: None,
+        last_leader_term: None,
+        outdated_at: 0,
+        purge_end: 0,
+    };
     driver.update();
     loop {
         let waits_for_first_entry = driver.is_elected() && driver.node.clock().leads_in().is_none();

@@ -36,7 +36,11 @@ pub struct HangingRecord {
 impl fmt::Display for HangingRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HangingRecord { file, offset, kind } = self;
-        write!(f, "{} is damaged at offset {offset}: found a record of type {kind}, which Remuda never writes", file.display())
+        write!(
+            f,
+            "{} is damaged at offset {offset}: found a record of type {kind}, which Remuda never writes",
+            file.display()
+        )
     }
 }
 
@@ -78,7 +82,9 @@ fn scan(mut file: impl Read) -> io::Result<Option<(u64, u8)>> {
 
 fn scan_block(block: &[u8]) -> Option<(usize, u8)> {
     let mut offset = 0;
-    while let Some(&[_, _, _, _, low, high, kind]) = block.get(offset..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>()) {
+    while let Some(&[_, _, _, _, low, high, kind]) =
+        block.get(offset..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>())
+    {
         if is_recycled(kind) {
             return Some((offset, kind));
         }

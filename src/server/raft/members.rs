@@ -79,7 +79,9 @@ impl LogEnds {
 /// entries reach it. The same goes for a member whose next entry has been purged, because it first needs a snapshot,
 /// which can take a long time.
 pub fn behind(log: LogEnds, last_index: Option<u64>) -> u64 {
-    last_index.filter(|last_index| *last_index > 0 && *last_index >= log.purged).map_or(u64::MAX, |last_index| log.last.saturating_sub(last_index))
+    last_index
+        .filter(|last_index| *last_index > 0 && *last_index >= log.purged)
+        .map_or(u64::MAX, |last_index| log.last.saturating_sub(last_index))
 }
 
 impl Progress {

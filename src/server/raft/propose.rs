@@ -280,11 +280,12 @@ impl Node {
     async fn send_to_leader(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
         let (id, term) = (leader.id.0, leader.term);
-        let answer = self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
+        let answer =
+            self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
         let answered = match answer {
-            Some(answer) => {
-                answer.await.unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("the stream was dropped"))))
-            }
+            Some(answer) => answer
+                .await
+                .unwrap_or_else(|_| Err(Unanswered::Lost(tonic::Status::unavailable("the stream was dropped")))),
             None => Err(Unanswered::Unserved),
         };
         match answered {

@@ -59,7 +59,9 @@ struct CatchUp {
 
 impl CatchUp {
     fn needs_log(&self, acknowledged: impl Fn(ReplicaId) -> Option<u64>, now: Instant) -> bool {
-        let is_behind = self.target_index.is_none_or(|target_index| acknowledged(self.follower).is_some_and(|matched| matched < target_index));
+        let is_behind = self
+            .target_index
+            .is_none_or(|target_index| acknowledged(self.follower).is_some_and(|matched| matched < target_index));
         is_behind && now.saturating_duration_since(self.since) < FOLLOWER_RETENTION
     }
 }
@@ -155,7 +157,11 @@ mod tests {
         assert_eq!(purge_limit(1_500, 1_510, 0), 700, "it is on its way");
         transfer.installed();
         assert_eq!(purge_limit(1_600, 1_650, 700), 700);
-        assert_eq!(purge_limit(1_700, 1_710, 1_509), 700, "the follower still lacks an entry from before the installation");
+        assert_eq!(
+            purge_limit(1_700, 1_710, 1_509),
+            700,
+            "the follower still lacks an entry from before the installation"
+        );
         assert_eq!(purge_limit(1_700, 1_710, 1_510), 1_690);
         assert_eq!(purge_limit(1_800, 1_810, 0), 1_790, "it is a follower like any other");
     }

@@ -132,13 +132,15 @@ impl RoleResolver<'_> {
             let identity = folder.identity;
             self.introduce(Introduction { identity, ..self.introduction() });
             let me = self.introduction();
-            let (opened, mut answers) = tokio::join!(self.open(folder), ask_around(&me, self.endpoints(), self.channels));
+            let (opened, mut answers) =
+                tokio::join!(self.open(folder), ask_around(&me, self.endpoints(), self.channels));
             let opened = opened?;
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
             }
             let stored_summary = opened.stored_summary().await;
-            let cluster = stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
+            let cluster =
+                stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
             self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
@@ -197,7 +199,8 @@ impl RoleResolver<'_> {
     async fn ask_members(&self, me: &Introduction, opened: &OpenData, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);
-        let endpoints = others.map(|(_, member)| member.peer.clone()).filter(|endpoint| !answers.contains_key(endpoint));
+        let endpoints =
+            others.map(|(_, member)| member.peer.clone()).filter(|endpoint| !answers.contains_key(endpoint));
         let endpoints: Vec<String> = endpoints.collect();
         answers.extend(ask_around(me, endpoints, self.channels).await);
     }

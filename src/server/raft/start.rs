@@ -96,7 +96,9 @@ pub enum StartError {
         endpoint: String,
     },
     /// This replica has been removed from the cluster.
-    #[error("REPLICA_REMOVED: {0}. At its next start, this replica moves its data aside and waits until it is added again")]
+    #[error(
+        "REPLICA_REMOVED: {0}. At its next start, this replica moves its data aside and waits until it is added again"
+    )]
     Removed(String),
     /// The Raft settings are inconsistent.
     #[error("settings: {0}")]

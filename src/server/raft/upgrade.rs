@@ -44,7 +44,9 @@ impl Node {
         }
         loop {
             match self.ask_level(id).await {
-                Err(_) if Instant::now() < until && !self.is_stopping() => tokio::time::sleep(limits::RETRY_DELAY).await,
+                Err(_) if Instant::now() < until && !self.is_stopping() => {
+                    tokio::time::sleep(limits::RETRY_DELAY).await
+                }
                 response => return response,
             }
         }
@@ -55,7 +57,8 @@ impl Node {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
         let call = client.identify(peer::IdentifyRequest { caller: Some(caller), ..Default::default() });
-        let response = tokio::time::timeout(limits::REQUEST_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        let response =
+            tokio::time::timeout(limits::REQUEST_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
         let response = response.map_err(|status| status.message().to_owned())?.into_inner();
         if response.store_id != store_id {
             return Err(format!("a different replica (store {}) answers at its address", response.store_id));

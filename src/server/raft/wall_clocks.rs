@@ -89,7 +89,10 @@ impl WallClocks {
             return;
         }
         // Widen the interval by a millisecond on each side, because all values are truncated to milliseconds.
-        let seen = Interval { low: self.time_at_process_start(wall_ms, answered) - 1, high: self.time_at_process_start(wall_ms, asked) + 1 };
+        let seen = Interval {
+            low: self.time_at_process_start(wall_ms, answered) - 1,
+            high: self.time_at_process_start(wall_ms, asked) + 1,
+        };
         let mut others = self.others.lock();
         let known = others.get(&replica).filter(|(known, at)| {
             let is_more_precise = known.high - known.low <= seen.high - seen.low;
@@ -134,7 +137,10 @@ impl WallClocks {
     pub(super) fn odd(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
         let median = (*self.median.lock())?;
         let known = self.known(wall_ms, now);
-        let skewed = known.iter().map(|(id, clock)| (*id, clock.distance(median))).filter(|(_, by)| *by > limits::SKEW_THRESHOLD_MS);
+        let skewed = known
+            .iter()
+            .map(|(id, clock)| (*id, clock.distance(median)))
+            .filter(|(_, by)| *by > limits::SKEW_THRESHOLD_MS);
         let skewed: Vec<_> = skewed.collect();
         let millis = |by: i64| Duration::from_millis(by.unsigned_abs());
         if let Some(by) = skewed.iter().map(|(_, by)| *by).max() {
@@ -142,7 +148,8 @@ impl WallClocks {
         }
         // No clock is an outlier, but the clocks may be split evenly into two groups that disagree.
         let apart = median.high - median.low;
-        (apart > limits::SKEW_THRESHOLD_MS).then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
+        (apart > limits::SKEW_THRESHOLD_MS)
+            .then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
     }
 
     fn known(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, Interval> {
@@ -156,7 +163,8 @@ impl WallClocks {
     /// Returns the time that a clock showed when this process started, given that it shows `wall_ms` at the instant
     /// `at`.
     fn time_at_process_start(&self, wall_ms: u64, at: Instant) -> i64 {
-        let since = i64::try_from(at.saturating_duration_since(self.process_started_at).as_millis()).unwrap_or(i64::MAX);
+        let since =
+            i64::try_from(at.saturating_duration_since(self.process_started_at).as_millis()).unwrap_or(i64::MAX);
         i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(since)
     }
 }

@@ -161,7 +161,10 @@ fn does_not_found_a_cluster_with_removed_replicas() {
     let removed = Introduction { removed: true, ..introduction(2) };
     let decision = decided(removed.answer(String::new(), &[], None));
     let (reason, cluster) = wait_reason(&decision);
-    assert!(reason.contains("p2:1 was removed from a cluster") && reason.contains("`cluster`") && cluster.is_empty(), "{reason}");
+    assert!(
+        reason.contains("p2:1 was removed from a cluster") && reason.contains("`cluster`") && cluster.is_empty(),
+        "{reason}"
+    );
     // Replica 2's own settings do lead to that cluster.
     let waiting = Introduction { cluster: CLUSTER.to_owned(), ..introduction(2) };
     let decision = decided(waiting.answer(String::new(), &[], None));

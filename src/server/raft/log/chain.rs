@@ -182,7 +182,10 @@ impl<'a> Draft<'a> {
     pub(super) fn append(&mut self, entries: EncodedEntries) {
         let Some(first) = entries.first() else { return };
         let last = self.pending.last().map(|id| id.index).or_else(|| self.chain.groups.back().map(|group| group.last));
-        assert!(last.is_none_or(|last| last + 1 == first), "appended entries must be contiguous: {first} after {last:?}");
+        assert!(
+            last.is_none_or(|last| last + 1 == first),
+            "appended entries must be contiguous: {first} after {last:?}"
+        );
         self.pending.append(entries);
     }
 

@@ -155,5 +155,6 @@ fn sync(db: &DB) -> io::Result<()> {
 }
 
 fn join_sync_thread(syncing: Option<JoinHandle<io::Result<()>>>) -> io::Result<()> {
-    syncing.map_or(Ok(()), |syncing| syncing.join().map_err(|_| io::Error::other("the RocksDB sync thread panicked"))?)
+    syncing
+        .map_or(Ok(()), |syncing| syncing.join().map_err(|_| io::Error::other("the RocksDB sync thread panicked"))?)
 }

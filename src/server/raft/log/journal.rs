@@ -80,7 +80,8 @@ impl Journal {
         while offset + HEADER_BYTES as u64 <= end {
             let mut header = [0; HEADER_BYTES];
             file.read_exact_at(&mut header, offset)?;
-            let [length, generation, number] = [4..8, 8..16, 16..24].map(|part: Range<usize>| little_endian(&header[part]));
+            let [length, generation, number] =
+                [4..8, 8..16, 16..24].map(|part: Range<usize>| little_endian(&header[part]));
             offset += HEADER_BYTES as u64;
             if length == 0 || offset + length > end || *first.get_or_insert(generation) != generation {
                 break;

@@ -65,7 +65,7 @@ mod limits {
 
 /// An error from creating or opening the Raft log.
 #[derive(Debug, Error)]
-#[error("cannot open the Raft log in {}: {problem}", directory.display())]
+#[error("cannot open the Raft log in {}: {problem}", folder.display())]
 pub struct OpenError {
     /// The log's directory.
     pub folder: PathBuf,
@@ -239,14 +239,23 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
 fn disable_copy_on_write(directories: &[&Path]) {
     for directory in directories {
         if let Err(error) = in_place::write_new_files_in_place(directory) {
-            tracing::warn!(folder = %directory.display(), %error, "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up");
+            tracing::warn!(
+                folder = %directory.display(),
+                %error,
+                "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up"
+            );
         }
     }
 }
 
 /// Opens or creates the journal, and replays into RocksDB any batches that it may lack. Returns `None` if no journal
 /// can be created.
-fn recover_journal(db: &DB, directory: &Path, store: StoreId, options: &LogOptions) -> Result<Option<Journal>, Problem> {
+fn recover_journal(
+    db: &DB,
+    directory: &Path,
+    store: StoreId,
+    options: &LogOptions,
+) -> Result<Option<Journal>, Problem> {
     let (mut journal, batches) = match Journal::open(directory, store) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             match Journal::make(directory, options.journal).and_then(|()| Journal::open(directory, store)) {

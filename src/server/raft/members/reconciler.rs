@@ -113,7 +113,8 @@ impl Node {
             member.is_some_and(|member| member.store_id.to_string() == caller.store_id)
         };
         // Check the committed membership too, because an uncommitted removal may be rolled back.
-        let is_member = includes_caller(&metrics.membership_config) || includes_caller(&metrics.committed_membership_config);
+        let is_member =
+            includes_caller(&metrics.membership_config) || includes_caller(&metrics.committed_membership_config);
         let acknowledged =
             metrics.replication.as_ref().and_then(|known| known.get(&caller.replica_id).copied().flatten());
         let acknowledged = acknowledged.filter(|_| is_member).map_or(0, |id| id.index);
@@ -218,7 +219,8 @@ impl Node {
             let waits = response.empty && response.cluster_id == cluster && response.feature_level_max >= level;
             // Another machine may have taken over the address since the call.
             let has_same_address = response.peer_endpoint == *endpoint;
-            (waits && has_same_address && view.replica_id_of(&response.store_id).is_none()).then(|| newcomer(response))?
+            (waits && has_same_address && view.replica_id_of(&response.store_id).is_none())
+                .then(|| newcomer(response))?
         });
         waiting.collect()
     }

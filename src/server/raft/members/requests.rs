@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::ReplicaId;
 use remuda_wire::raft::v1 as peer;
 
-use super::reconciler::{MEMBERSHIP_FEATURE_LEVEL, LastCheck, MembersView, newcomer};
+use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, newcomer};
 use super::{Change, QuorumAtRisk, admission, limits, removal};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
@@ -181,7 +181,12 @@ impl Node {
     }
 
     /// Identifies the replica at `endpoint` and checks that it can be added.
-    async fn check_candidate(&self, view: &MembersView, endpoint: &str, until: Instant) -> Result<Candidate, MembershipError> {
+    async fn check_candidate(
+        &self,
+        view: &MembersView,
+        endpoint: &str,
+        until: Instant,
+    ) -> Result<Candidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
         let response = self.wait_for_identity(view, endpoint, until).await.map_err(unreachable)?;
         if let Some(id) = view.replica_id_of(&response.store_id) {
@@ -194,7 +199,9 @@ impl Node {
             return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));
         }
         if self.was_member(view, &response) {
-            return Err(unreachable("it still has the data of a removed member; restart it so that it starts empty".to_owned()));
+            return Err(unreachable(
+                "it still has the data of a removed member; restart it so that it starts empty".to_owned(),
+            ));
         }
         if !response.empty {
             return Err(MembershipError::NotEmpty { endpoint, replica: response.replica_id, cluster });

@@ -45,7 +45,9 @@ pub fn decode(bytes: &[u8]) -> Proposed {
         Some((&VERSION, body)) => body,
         _ => return Err(unknown("the leader's response has an unsupported format version".to_owned())),
     };
-    match postcard::from_bytes(body).map_err(|error| unknown(format!("cannot decode the leader's response: {error}")))? {
+    match postcard::from_bytes(body)
+        .map_err(|error| unknown(format!("cannot decode the leader's response: {error}")))?
+    {
         EncodedResult::Committed { revision, term, ordinal, result, first } => {
             Ok(Committed { revision: Revision(revision), term, ordinal, result, first: first.map(Revision) })
         }

@@ -122,7 +122,10 @@ impl Parties {
             return wrong(format!("this is replica {}, not {}", me.replica, caller.callee_id));
         }
         if !caller.callee_store_id.is_empty() && caller.callee_store_id != me.store.to_string() {
-            return wrong(format!("this replica has store id {}, but the caller expected {}", me.store, caller.callee_store_id));
+            return wrong(format!(
+                "this replica has store id {}, but the caller expected {}",
+                me.store, caller.callee_store_id
+            ));
         }
         let known = self.known.load();
         if !known.cluster.is_empty() && !caller.cluster_id.is_empty() && known.cluster != caller.cluster_id {

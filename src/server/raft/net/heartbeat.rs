@@ -67,8 +67,11 @@ impl HeartbeatStream {
             open = Some(OpenStream { requests, responses: responses.into_inner() });
         }
         let mut open = open.expect("it was opened above");
-        let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else { return Ok(None) };
-        let result = frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else {
+            return Ok(None);
+        };
+        let result =
+            frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
         follower.answered(sent, &result);
         if result.is_ok() {
             self.0 = Some(open);

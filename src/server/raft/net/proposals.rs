@@ -72,7 +72,8 @@ mod tests {
 
     #[tokio::test]
     async fn does_not_retry_streams_on_a_leader_that_lacks_them() {
-        let stream = Stream::open(STREAM_RULES, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
+        let stream =
+            Stream::open(STREAM_RULES, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
         let proposals = Proposals(Mutex::new(Some(((2, 5), stream))));
         let send = |leader| proposals.send(leader, peer::Proposal::default(), || Err("another stream".to_owned()));
         let first = send((2, 5)).unwrap().unwrap();

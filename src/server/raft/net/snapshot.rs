@@ -170,7 +170,9 @@ async fn send_part(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Par
     match tokio::time::timeout(CHUNK_TIMEOUT, parts.send(request)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(SendError::Call(Status::aborted("the receiver ended the snapshot's stream"))),
-        Err(_) => Err(SendError::Call(Status::deadline_exceeded("timed out waiting for the receiver to accept a snapshot chunk"))),
+        Err(_) => Err(SendError::Call(Status::deadline_exceeded(
+            "timed out waiting for the receiver to accept a snapshot chunk",
+        ))),
     }
 }
 
@@ -209,13 +211,22 @@ pub async fn receive(
             Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
             Part::File(file_header) => {
                 close(file.take()).await?;
-                if !manifest.files.iter().any(|entry| entry.name == file_header.name && entry.length == file_header.length) {
-                    return Err(Status::invalid_argument(format!("file `{}` is not in the manifest", file_header.name)));
+                if !manifest
+                    .files
+                    .iter()
+                    .any(|entry| entry.name == file_header.name && entry.length == file_header.length)
+                {
+                    return Err(Status::invalid_argument(format!(
+                        "file `{}` is not in the manifest",
+                        file_header.name
+                    )));
                 }
                 file = Some(create(path.join(&file_header.name)).await?);
             }
             Part::Chunk(chunk) => {
-                let open = file.take().ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
+                let open = file
+                    .take()
+                    .ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
                 file = Some(append(open, chunk).await?);
                 failpoint::hit("net.snapshot.mid_receive");
             }

@@ -95,8 +95,11 @@ impl Survivor {
     /// # Errors
     /// See [`NewClusterError`]. Nothing is changed on failure, unless the file system fails in the last step.
     pub async fn recover(self, replica: &FirstReplica) -> Result<Successor, NewClusterError> {
-        alive::ensure_none_running(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
-            .await?;
+        alive::ensure_none_running(
+            replica,
+            replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)),
+        )
+        .await?;
         let (directory, _lock, successor) = self.predecessor.renew(replica).await?;
         directory.replace_existing()?;
         Ok(successor)

@@ -119,7 +119,8 @@ impl Database {
     /// Returns any RocksDB error, in which case nothing was written.
     pub fn write(&self, changes: &Changes, record: &AppliedRecord) -> io::Result<()> {
         let rows = changes.rows();
-        let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + ROW_OVERHEAD_BYTES).sum();
+        let bytes: usize =
+            rows.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + ROW_OVERHEAD_BYTES).sum();
         // Preallocate the batch, because growing it row by row would repeatedly copy it and fault in new pages.
         let mut batch = WriteBatch::with_capacity_bytes(bytes + BATCH_OVERHEAD_BYTES);
         for (key, value) in rows {

@@ -64,7 +64,10 @@ impl Folder {
         };
         let number = text.trim().strip_prefix("db-").and_then(|digits| digits.parse().ok());
         let number = number.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("{CURRENT_FILE} holds `{}`, not db-<number>", text.trim()))
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{CURRENT_FILE} holds `{}`, not db-<number>", text.trim()),
+            )
         })?;
         Ok(Some(number))
     }

@@ -73,7 +73,9 @@ pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()>
 fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     let (ours, theirs) = (shared.read(cluster_of), &snapshot.manifest().cluster);
     if !ours.is_empty() && *theirs != ours {
-        return Err(invalid(format!("the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`")));
+        return Err(invalid(format!(
+            "the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`"
+        )));
     }
     Ok(())
 }

@@ -68,7 +68,8 @@ impl StateMachine {
         let id = entry.log_id;
         let (revision, term) = (Revision(id.index), term_of(&id));
         let mut answer = Answer { revision: id.index, term, ..Answer::default() };
-        let (mut events, mut decoded_frame, mut executed, mut is_mark, mut is_small) = (Vec::new(), None, None, false, true);
+        let (mut events, mut decoded_frame, mut executed, mut is_mark, mut is_small) =
+            (Vec::new(), None, None, false, true);
         let frame = match &entry.payload {
             EntryPayload::Normal(payload) => {
                 Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)

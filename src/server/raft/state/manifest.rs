@@ -113,7 +113,10 @@ impl Manifest {
         for file in &self.files {
             let found = hash(&path.join(&file.name))?;
             if found != (file.length, file.blake3.clone()) {
-                let text = format!("snapshot file {} does not match the manifest: it has {} bytes and hash {}", file.name, found.0, found.1);
+                let text = format!(
+                    "snapshot file {} does not match the manifest: it has {} bytes and hash {}",
+                    file.name, found.0, found.1
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }

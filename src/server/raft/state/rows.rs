@@ -141,7 +141,10 @@ impl Rows {
     /// # Errors
     /// Returns any RocksDB error.
     pub async fn scan(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
-        send_request(&self.held.requests, |reply| RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)).await
+        send_request(&self.held.requests, |reply| {
+            RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)
+        })
+        .await
     }
 }
 

@@ -142,12 +142,17 @@ impl Shared {
         marks: mpsc::UnboundedSender<Mark>,
     ) -> io::Result<Arc<Shared>> {
         let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-        let number = folder.current()?.ok_or_else(|| invalid("the state directory has no current database".to_owned()))?;
+        let number =
+            folder.current()?.ok_or_else(|| invalid("the state directory has no current database".to_owned()))?;
         folder.sweep(number)?;
         let database = Arc::new(Database::open(&folder.database(number), false)?);
         match database.identity()? {
             Some(found) if found == identity => {}
-            found => return Err(invalid(format!("the state belongs to {found:?}, but the directory belongs to {identity:?}"))),
+            found => {
+                return Err(invalid(format!(
+                    "the state belongs to {found:?}, but the directory belongs to {identity:?}"
+                )));
+            }
         }
         let (state, record) = database.load()?;
         let applied = Applied {
@@ -365,7 +370,10 @@ mod tests {
     fn buffer_limit_adapts_to_collection_time() {
         let buffer_limit = |taken, millis| next_buffer_limit(taken, Duration::from_millis(millis));
         assert_eq!([buffer_limit(20_000, 5), buffer_limit(40_000, 20)], [40_000, 20_000]);
-        assert_eq!([buffer_limit(100_000, 1), buffer_limit(16_384, 100), buffer_limit(0, 0)], [100_000, 16_384, 16_384]);
+        assert_eq!(
+            [buffer_limit(100_000, 1), buffer_limit(16_384, 100), buffer_limit(0, 0)],
+            [100_000, 16_384, 16_384]
+        );
     }
 
     #[test]

@@ -117,8 +117,18 @@ fn die_at(name: &str, hit: u64) {
 
 #[test]
 fn every_server_failpoint_is_tested_or_exempt() {
-    let prefixes =
-        || [STARTUP_FAILPOINTS, WRITE_FAILPOINTS, SNAPSHOT_BUILD_FAILPOINTS, SNAPSHOT_SEND_FAILPOINTS, SNAPSHOT_INSTALL_FAILPOINTS].concat().into_iter().chain([crate::raft::log::tests::crash::FAILPOINT_PREFIX]);
+    let prefixes = || {
+        [
+            STARTUP_FAILPOINTS,
+            WRITE_FAILPOINTS,
+            SNAPSHOT_BUILD_FAILPOINTS,
+            SNAPSHOT_SEND_FAILPOINTS,
+            SNAPSHOT_INSTALL_FAILPOINTS,
+        ]
+        .concat()
+        .into_iter()
+        .chain([crate::raft::log::tests::crash::FAILPOINT_PREFIX])
+    };
     for place in failpoint::places::SERVER {
         let suites = prefixes().filter(|prefix| place.starts_with(prefix)).count();
         let spared = EXEMPT_FAILPOINTS.iter().filter(|(name, _)| name == place).count();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, TEST_TIMEOUT, Recorder};
+use super::cluster::{Cluster, Recorder, TEST_TIMEOUT};
 use crate::raft::Hooks;
 use crate::raft::data_dir::DataDir;
 

@@ -9,7 +9,7 @@ use remuda_transport::Door;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use super::cluster::{Cluster, TEST_TIMEOUT, Recorder, commit};
+use super::cluster::{Cluster, Recorder, TEST_TIMEOUT, commit};
 use crate::raft::introduction::Introduction;
 use crate::raft::net::service::Service;
 use crate::raft::node::Slot;

@@ -2,7 +2,7 @@
 
 use remuda_registry::{Command, ReplicaId};
 
-use super::cluster::{MOVED_PORT_OFFSET, Cluster, commit, eventually};
+use super::cluster::{Cluster, MOVED_PORT_OFFSET, commit, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_may_move_at_once() {

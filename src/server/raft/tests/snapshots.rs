@@ -44,7 +44,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     assert!(rows.revision() >= committed.revision, "the rows came with it");
     drop(rows);
     let state = cluster.data_dir(behind).join("replica/state");
-    eventually("the old database and the received folder are gone", || {
+    eventually("the old database and the received directory are gone", || {
         let names: Vec<_> =
             std::fs::read_dir(&state).unwrap().map(|item| item.unwrap().file_name().into_string().unwrap()).collect();
         let count = |prefix: &str| names.iter().filter(|name| name.starts_with(prefix)).count();

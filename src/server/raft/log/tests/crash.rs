@@ -41,7 +41,8 @@ fn die_at(name: &str, action: &str, hit: u64) {
 
 #[test]
 fn nothing_acknowledged_is_lost_at_any_failpoint() {
-    let names: Vec<&str> = failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(FAILPOINT_PREFIX)).collect();
+    let names: Vec<&str> =
+        failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(FAILPOINT_PREFIX)).collect();
     assert!(names.len() > 10, "the log has its places: {names:?}");
     for name in names {
         // Crash at the first hit and at a later one. The seal is synced only ten times a second, so a short script may

@@ -128,7 +128,8 @@ fn scratch() -> TempDir {
 }
 
 pub(super) fn wal(directory: &Path) -> PathBuf {
-    let mut logs: Vec<PathBuf> = fs::read_dir(directory.join("rows")).unwrap().map(|item| item.unwrap().path()).collect();
+    let mut logs: Vec<PathBuf> =
+        fs::read_dir(directory.join("rows")).unwrap().map(|item| item.unwrap().path()).collect();
     logs.retain(|path| path.extension().is_some_and(|e| e == "log"));
     logs.sort();
     logs.pop().expect("an open database has a write-ahead log")
@@ -216,7 +217,8 @@ fn truncated_wal_is_detected() {
     let inside = boundaries.iter().flat_map(|end| [end + 1, end + 7, end + 40]);
     let cuts: Vec<u64> = boundaries.iter().copied().chain(inside).collect();
     in_parallel(&cuts, |&at| {
-        let cut = |directory: &Path| fs::OpenOptions::new().write(true).open(wal(directory)).unwrap().set_len(at).unwrap();
+        let cut =
+            |directory: &Path| fs::OpenOptions::new().write(true).open(wal(directory)).unwrap().set_len(at).unwrap();
         sample.try_open(&format!("cut at {at}"), &outcomes, cut);
     });
     let outcomes = outcomes.into_inner();

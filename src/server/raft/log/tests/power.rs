@@ -106,7 +106,8 @@ fn replay_preserves_a_batch_that_bypassed_the_journal() {
     let (directory, store) = new_store();
     drop(store);
     fs::remove_file(directory.path().join("journal")).unwrap();
-    let mut store = LogStore::open(directory.path(), &LogOptions { journal: 64 << 10, ..LogOptions::default() }).unwrap();
+    let mut store =
+        LogStore::open(directory.path(), &LogOptions { journal: 64 << 10, ..LogOptions::default() }).unwrap();
     let append = |index, size| Op::Append(vec![entry(1, index, size)]);
     let ops = [append(0, 9), append(1, 9), Op::Truncate(log_id(1, 0)), append(1, 50_000), append(2, 9), append(3, 9)];
     let cut = tempfile::tempdir().unwrap();
