@@ -1,8 +1,8 @@
-//! Files as people name them: `~/x` in their home folder, and `-` for standard input. And folders of a daemon's own.
+//! Handles user-supplied paths, where `~/x` is in the home directory and `-` is standard input, and creates private
+//! directories for daemons.
 //!
-//! A shell replaces `~` only at the beginning of a word: not in a settings file, in a unit or after `--config=`.
-//!
-//! Never here: what stands in a file.
+//! A shell expands `~` only at the start of a word. It is not expanded in a settings file, in a systemd unit or after
+//! `--config=`.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -13,83 +13,94 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::atomic_file::folder_of;
 
-/// Settings, pools and leases are text that people write; what is longer is another file.
-const BYTES_MAX: u64 = 16 << 20;
+/// The size limit for an input file. Settings, pools and leases are written by hand, so a larger file must be the wrong
+/// one.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// Links that are followed one after another, as by the kernel.
-const LINKS: usize = 40;
-/// The mode bits of a folder such as `/tmp`: everybody may write to it, and remove only what is theirs.
-const SHARED: u32 = 0o1002;
+/// The maximum number of symbolic links to follow in a row. The kernel has the same limit.
+const MAX_SYMLINK_DEPTH: usize = 40;
+/// The mode bits of a sticky, world-writable directory such as `/tmp`.
+const STICKY_WORLD_WRITABLE: u32 = 0o1002;
 
-/// Standard input was read, and gives nothing a second time.
-static IS_READ: AtomicBool = AtomicBool::new(false);
+/// Whether standard input has already been read. It can be read only once.
+static STDIN_CONSUMED: AtomicBool = AtomicBool::new(false);
 
-/// The file that `path` names.
+/// Expands a leading `~` in `path` to the home directory.
 ///
 /// # Errors
-/// It begins with another user's `~`, or this user has no home folder.
+/// Fails if the path begins with `~user`, or if the current user has no home directory.
 pub fn locate(path: &Path) -> Result<PathBuf, String> {
     let mut parts = path.components();
     let first = parts.next().map(|first| first.as_os_str().as_encoded_bytes()).unwrap_or_default();
     match first {
         b"~" => {
             let home = std::env::home_dir().filter(|home| home.is_absolute());
-            let home = home.ok_or("begins with ~, but this user has no home folder: write the path in full")?;
+            let home = home.ok_or("begins with ~, but this user has no home directory: write the path in full")?;
             let rest = parts.as_path();
             Ok(if rest.as_os_str().is_empty() { home } else { home.join(rest) })
         }
-        // A file such as `~build.json` has no folder before it.
+        // A bare file name such as `~build.json` does not refer to a home directory.
         [b'~', ..] if parts.next().is_some() => {
-            Err("begins with ~: write another user's folder in full, and a folder of that name as ./~".to_owned())
+            Err("begins with ~user, which is not expanded: write the path in full, \
+                 or prefix it with ./ if the directory name starts with ~"
+                .to_owned())
         }
         _ => Ok(path.to_owned()),
     }
 }
 
-/// Where a path leads, whether anything is there or not; none where it is an open file, as behind `/dev/stdout`. Whoever replaces a
-/// file must replace this one, or the link would be lost and the file behind it stay old.
+/// Follows the symbolic links at `path` and returns the final target, which need not exist. Returns `None` if the
+/// target is an open file descriptor, as for `/dev/stdout`.
+///
+/// To replace a file, replace this target. Otherwise the link would be overwritten and the file behind it would keep
+/// its old content.
 ///
 /// # Errors
-/// The links go round in a circle. Or another user has put one into a folder such as `/tmp`: the kernel follows no such link either.
+/// Fails if the links form a loop, or if a link belongs to another user and is in a shared directory such as `/tmp`.
+/// The kernel refuses to follow such links too.
 pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
-    for _ in 0..LINKS {
+    for _ in 0..MAX_SYMLINK_DEPTH {
         let Some(link) = fs::symlink_metadata(&path).ok().filter(fs::Metadata::is_symlink) else {
             return Ok(Some(path));
         };
-        let folder = fs::canonicalize(folder_of(&path))?;
-        if folder.starts_with("/proc") {
+        let directory = fs::canonicalize(folder_of(&path))?;
+        if directory.starts_with("/proc") {
             return Ok(None);
         }
-        let above = fs::metadata(&folder)?;
-        if above.mode() & SHARED == SHARED && ![rustix::process::geteuid().as_raw(), above.uid()].contains(&link.uid())
+        let directory_metadata = fs::metadata(&directory)?;
+        if directory_metadata.mode() & STICKY_WORLD_WRITABLE == STICKY_WORLD_WRITABLE
+            && ![rustix::process::geteuid().as_raw(), directory_metadata.uid()].contains(&link.uid())
         {
-            return Err(io::Error::other("is another user's link in a folder that everybody may write to"));
+            return Err(io::Error::other(
+                "is another user's link in a world-writable directory, so it is not followed",
+            ));
         }
-        path = folder.join(fs::read_link(&path)?);
+        path = directory.join(fs::read_link(&path)?);
     }
-    Err(io::Error::other("is a link that leads to itself"))
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
-/// Whether `path` means standard input, or standard output where something is written.
+/// Returns `true` if `path` is `-`, which means standard input when reading and standard output when writing.
 pub fn is_stream(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// What messages call a file that is read.
+/// Returns the name to show in messages for the input file `path`. For `-`, this is "standard input".
 pub fn name(path: &Path) -> Cow<'_, Path> {
     if is_stream(path) { Cow::Borrowed(Path::new("standard input")) } else { Cow::Borrowed(path) }
 }
 
-/// The text of a file, or of standard input.
+/// Reads a text file, or standard input if `path` is `-`.
 ///
 /// # Errors
-/// It cannot be read, is neither UTF-8 nor marked as UTF-16, or is longer than any text of a user. Standard input can be read once.
+/// Fails if the file cannot be read, is too large, or is neither UTF-8 nor UTF-16 with a byte order mark. Also fails if
+/// standard input has already been read.
 pub fn read(path: &Path) -> io::Result<String> {
     if !is_stream(path) {
         return read_all(std::fs::File::open(path)?);
     }
-    if IS_READ.swap(true, Ordering::Relaxed) {
+    if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
         return Err(io::Error::other("only one of the files can be `-`"));
     }
     read_all(io::stdin().lock())
@@ -97,8 +108,8 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 fn read_all(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if from.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-        return Err(io::Error::other(format!("is longer than {} MiB", BYTES_MAX >> 20)));
+    if from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("is longer than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     // PowerShell writes UTF-16.
     let text = match bytes.strip_prefix(b"\xff\xfe").map(<[u8]>::as_chunks) {
@@ -107,26 +118,28 @@ fn read_all(from: impl Read) -> io::Result<String> {
         }
         _ => String::from_utf8(bytes).ok(),
     };
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is no text in UTF-8"))
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is not valid UTF-8 text"))
 }
 
-/// Makes a folder that nobody but its owner may enter, each part synced in the folder above: what is kept in it must not go with
-/// its name. Missing folders above it are open to all, whatever the umask is: they are not its own. An agent and a replica, which
-/// have different users, both have theirs in /var/lib/remuda.
+/// Creates a directory that only its owner can enter. The parent of each new directory is synced, so that a crash
+/// cannot lose the directory along with its contents.
+///
+/// Missing parent directories are made readable by everyone, regardless of the umask, because they may be shared. For
+/// example, an agent and a replica run as different users, and both keep their directories in `/var/lib/remuda`.
 ///
 /// # Errors
-/// One of them cannot be made, or something else has its name.
-pub fn make_private_folder(folder: &Path) -> io::Result<()> {
-    let mut missing: Vec<&Path> = folder.ancestors().take_while(|part| !part.as_os_str().is_empty()).collect();
+/// Fails if a directory cannot be created, or if something other than a directory exists at its path.
+pub fn make_private_folder(directory: &Path) -> io::Result<()> {
+    let mut missing: Vec<&Path> = directory.ancestors().take_while(|part| !part.as_os_str().is_empty()).collect();
     missing.reverse();
     for part in missing.into_iter().filter(|part| !part.is_dir()) {
-        let mode = if part == folder { 0o700 } else { 0o755 };
+        let mode = if part == directory { 0o700 } else { 0o755 };
         match DirBuilder::new().mode(mode).create(part) {
-            // Another process was faster.
+            // Another process created the directory first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && part.is_dir() => continue,
-            made => made?,
+            result => result?,
         }
-        if part != folder {
+        if part != directory {
             fs::set_permissions(part, Permissions::from_mode(mode))?;
         }
         File::open(folder_of(part))?.sync_all()?;
@@ -139,8 +152,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tilde_is_the_home_folder() {
-        let home = std::env::home_dir().expect("the user of the tests has a home folder");
+    fn tilde_expands_to_home_directory() {
+        let home = std::env::home_dir().expect("the test user has a home directory");
         let located = |path: &str| locate(Path::new(path));
         assert_eq!(located("~").as_ref(), Ok(&home));
         assert_eq!(located("~/x/y"), Ok(home.join("x/y")));
@@ -151,38 +164,41 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_but_not_those_of_others_in_a_shared_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| fs::canonicalize(folder.path()).unwrap().join(name);
+    fn follows_symlinks_except_foreign_ones_in_shared_directories() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| fs::canonicalize(directory.path()).unwrap().join(name);
         for (link, to) in [("first", "second"), ("second", "none"), ("circle", "circle"), ("out", "/proc/self/fd/1")] {
             std::os::unix::fs::symlink(to, at(link)).unwrap();
         }
         assert_eq!(behind_links(&at("first")).unwrap(), Some(at("none")));
         assert_eq!(behind_links(&at("out")).unwrap(), None);
         assert!(behind_links(&at("circle")).is_err());
-        // Only root can give a link away.
+        // Only root can change the owner of a link.
         if std::os::unix::fs::lchown(at("second"), Some(65_534), None).is_ok() && rustix::process::geteuid().is_root() {
             assert!(behind_links(&at("first")).is_ok());
-            fs::set_permissions(folder.path(), Permissions::from_mode(0o1777)).unwrap();
+            fs::set_permissions(directory.path(), Permissions::from_mode(0o1777)).unwrap();
             assert!(behind_links(&at("first")).is_err_and(|error| error.to_string().contains("another user's")));
         }
     }
 
     #[test]
-    fn a_file_without_end_is_not_read_for_ever() {
+    fn rejects_endless_input() {
         assert!(read_all(io::repeat(b'a')).is_err_and(|error| error.to_string().contains("16 MiB")));
         assert_eq!(read_all(&b"a = 1"[..]).expect("text"), "a = 1");
     }
 
     #[test]
-    fn only_the_folder_itself_is_private() {
-        let place = tempfile::tempdir().unwrap();
-        let own = place.path().join("lib/remuda/replica");
-        make_private_folder(&own).unwrap();
-        make_private_folder(&own).unwrap();
-        let mode = |folder: &Path| fs::metadata(folder).unwrap().permissions().mode() & 0o777;
-        assert_eq!([&own, own.parent().unwrap(), &place.path().join("lib")].map(mode), [0o700, 0o755, 0o755]);
-        fs::write(own.join("file"), "").unwrap();
-        assert!(make_private_folder(&own.join("file")).is_err());
+    fn private_directory_has_public_parents() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let private_dir = temp_dir.path().join("lib/remuda/replica");
+        make_private_folder(&private_dir).unwrap();
+        make_private_folder(&private_dir).unwrap();
+        let mode = |directory: &Path| fs::metadata(directory).unwrap().permissions().mode() & 0o777;
+        assert_eq!(
+            [&private_dir, private_dir.parent().unwrap(), &temp_dir.path().join("lib")].map(mode),
+            [0o700, 0o755, 0o755]
+        );
+        fs::write(private_dir.join("file"), "").unwrap();
+        assert!(make_private_folder(&private_dir.join("file")).is_err());
     }
 }

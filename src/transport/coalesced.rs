@@ -1,15 +1,13 @@
-//! Write coalescing: the frames of a connection are buffered, and flushed together.
+//! Write coalescing, which buffers the frames of a connection and flushes them together.
 //!
-//! An HTTP/2 library writes whatever there is as soon as there is something. So a request is two writes, and two packets: its
-//! head, and then its message, which has to wait until the head was taken. The answer to an acquire is two, too: each large frame
-//! is handed over by itself, and the status follows. Where a log entry has the commands of many callers, their answers wake as
-//! many tasks; but the task that writes is woken by the first of them, and tokio has such a task run next: each answer is a write
-//! of its own. A write costs more than what is in it, and wakes the other side each time.
+//! An HTTP/2 library writes data as soon as it has any. A request thus takes two writes and two packets: its headers,
+//! and then its message. The response to an acquire takes two as well, because each large frame is written separately
+//! and the status follows. When one log entry holds the commands of many callers, their results wake as many tasks. The
+//! first of them wakes the writer task, which tokio runs next, so each response gets its own write. A write costs more
+//! than its content, and wakes the peer each time.
 //!
-//! Here frames are kept until they are flushed. Where more may follow at once, a flush waits until all tasks have run that can,
-//! however often it is asked for meanwhile. No timer holds anything back.
-//!
-//! Never here: what is written.
+//! This module buffers frames until they are flushed. If more may follow immediately, a flush first waits until all
+//! runnable tasks have run, no matter how often it is requested meanwhile. There is no timer.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -20,52 +18,54 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are kept until they are flushed, or one frame more.
-const KEPT: usize = 64 << 10;
+/// The number of buffered bytes at which the buffer is written without waiting for a flush. It can be exceeded by one
+/// frame.
+const BUFFER_LIMIT_BYTES: usize = 64 << 10;
 
 /// A connection whose writes are coalesced.
 pub struct CoalescedWrites<T, F> {
     io: T,
-    /// Whether more may follow at once.
-    gathers: F,
-    /// What is not written yet. It has no memory while there is nothing: most connections are idle.
-    kept: Vec<u8>,
-    /// How much of that is written.
+    /// A function that returns `true` if more writes may follow immediately.
+    expects_more: F,
+    /// The buffered bytes. The buffer is freed when it is empty, because most connections are idle.
+    buffered: Vec<u8>,
+    /// The number of buffered bytes that have already been written.
     written: usize,
-    /// What the flush waits for, from its beginning to its end.
-    turn: Option<Arc<Turn>>,
+    /// The yield that the current flush waits for. It is set until the flush completes.
+    pending_yield: Option<Arc<YieldSignal>>,
 }
 
-/// The turn of all other tasks that can run. It is over when this is woken.
+/// A waker that records that all other runnable tasks have had their turn.
 #[derive(Default)]
-struct Turn {
-    over: AtomicBool,
-    /// Who flushes.
+struct YieldSignal {
+    is_done: AtomicBool,
+    /// The waker of the task that is flushing.
     task: AtomicWaker,
 }
 
-impl Wake for Turn {
+impl Wake for YieldSignal {
     fn wake(self: Arc<Self>) {
-        self.over.store(true, Ordering::Release);
+        self.is_done.store(true, Ordering::Release);
         self.task.wake();
     }
 }
 
 impl<T: AsyncWrite + Unpin, F> CoalescedWrites<T, F> {
-    /// Around `io`. `gathers` says whether more may follow at once of what is to be written.
-    pub fn new(io: T, gathers: F) -> Self {
-        Self { io, gathers, kept: Vec::new(), written: 0, turn: None }
+    /// Wraps `io`. `expects_more` returns `true` if more writes may follow immediately, in which case a flush waits for
+    /// them.
+    pub fn new(io: T, expects_more: F) -> Self {
+        Self { io, expects_more, buffered: Vec::new(), written: 0, pending_yield: None }
     }
 
-    /// Writes what is kept.
-    fn poll_kept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.written < self.kept.len() {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.kept[self.written..]))? {
+    /// Writes the buffered bytes to the connection.
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.written < self.buffered.len() {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.buffered[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.written += written,
             }
         }
-        (self.kept, self.written) = (Vec::new(), 0);
+        (self.buffered, self.written) = (Vec::new(), 0);
         Poll::Ready(Ok(()))
     }
 }
@@ -78,34 +78,36 @@ impl<T: AsyncRead + Unpin, F: Unpin> AsyncRead for CoalescedWrites<T, F> {
 
 impl<T: AsyncWrite + Unpin, F: Fn() -> bool + Unpin> AsyncWrite for CoalescedWrites<T, F> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        if self.kept.len() >= KEPT {
-            ready!(self.poll_kept(cx))?;
+        if self.buffered.len() >= BUFFER_LIMIT_BYTES {
+            ready!(self.poll_write_buffered(cx))?;
         }
-        self.kept.extend_from_slice(buffer);
+        self.buffered.extend_from_slice(buffer);
         Poll::Ready(Ok(buffer.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.turn.is_none() && !self.kept.is_empty() && (self.gathers)() {
-            let turn = Arc::<Turn>::default();
-            // tokio wakes it after all that can run. The task itself is woken by each of them that has something to write.
-            let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&turn))));
-            self.turn = Some(turn);
+        if self.pending_yield.is_none() && !self.buffered.is_empty() && (self.expects_more)() {
+            let pending_yield = Arc::<YieldSignal>::default();
+            // Yield with a separate waker, which tokio calls after all runnable tasks. The task's own waker also fires
+            // whenever one of them has something to write.
+            let _ =
+                pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&pending_yield))));
+            self.pending_yield = Some(pending_yield);
         }
-        if let Some(turn) = &self.turn {
-            // First, so that an end between the two is not missed.
-            turn.task.register(cx.waker());
-            if !turn.over.load(Ordering::Acquire) {
+        if let Some(pending_yield) = &self.pending_yield {
+            // Register the waker before checking the flag, so that a wakeup in between is not missed.
+            pending_yield.task.register(cx.waker());
+            if !pending_yield.is_done.load(Ordering::Acquire) {
                 return Poll::Pending;
             }
         }
-        ready!(self.poll_kept(cx))?;
-        self.turn = None;
+        ready!(self.poll_write_buffered(cx))?;
+        self.pending_yield = None;
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_kept(cx))?;
+        ready!(self.poll_write_buffered(cx))?;
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
@@ -116,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes five bytes at once, and notes them.
+    /// A fake connection that accepts up to five bytes per write and records each write.
     #[derive(Default)]
     struct Writes(Vec<Vec<u8>>);
 
@@ -136,7 +138,7 @@ mod tests {
         }
     }
 
-    /// Writes this, and flushes; whether that was done at once.
+    /// Writes `parts` and flushes. Returns `true` if the flush completed immediately.
     fn write<F: Fn() -> bool + Unpin>(connection: &mut CoalescedWrites<Writes, F>, parts: &[&[u8]]) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         for part in parts {
@@ -147,18 +149,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_flushed_is_one_write() {
+    fn flush_combines_frames_into_one_write() {
         let mut connection = CoalescedWrites::new(Writes::default(), || false);
         for _ in 0..2 {
             assert!(write(&mut connection, &[b"ab", b"cd"]));
         }
         assert!(write(&mut connection, &[b"1234567"]), "all of it, however often that takes");
         assert_eq!(connection.io.0, [&b"abcd"[..], b"abcd", b"12345", b"67"]);
-        assert_eq!(connection.kept.capacity(), 0, "an idle connection takes no memory for it");
+        assert_eq!(connection.buffered.capacity(), 0, "an idle connection takes no memory for it");
     }
 
     #[tokio::test]
-    async fn where_more_may_follow_a_flush_waits_until_all_others_have_run() {
+    async fn flush_yields_to_other_tasks_if_more_may_follow() {
         let mut connection = CoalescedWrites::new(Writes::default(), || true);
         for _ in 0..2 {
             assert!(!write(&mut connection, &[b"a"]), "others may have something to write, too");
@@ -169,7 +171,7 @@ mod tests {
         assert!(!write(&mut connection, &[b"d"]));
         connection.flush().await.expect("it is woken");
         assert!(!write(&mut connection, &[b"e"]));
-        connection.shutdown().await.expect("the end waits for nobody");
+        connection.shutdown().await.expect("shutdown does not wait for other tasks");
         assert_eq!(connection.io.0, [&b"abc"[..], b"abc", b"d", b"e"]);
     }
 }

@@ -1,12 +1,11 @@
-//! Ports: each takes TLS, plain text, or both. The first byte of a connection tells which it is.
+//! Accepts connections on a port that allows TLS, plaintext, or both. The first byte of a connection shows which it
+//! uses.
 //!
 //! ```text
-//!   accept ──> first byte ─┬─ 0x16: handshake ──> certificate of the other side, where one is asked for ──> connection
-//!                          ├─ other, and plain text is allowed ───────────────────────────────────────────> connection
-//!                          └─ other: told in its own protocol that the port takes TLS only
+//!   accept ──> first byte ─┬─ 0x16: handshake ──> check the client's certificate, if one is required ──> connection
+//!                          ├─ other, and plaintext is allowed ─────────────────────────────────────────> connection
+//!                          └─ other: the client is told, in its own protocol, that the port requires TLS
 //! ```
-//!
-//! Never here: what a connection is used for; how many there may be.
 
 use std::io;
 use std::path::Path;
@@ -30,34 +29,38 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::content::Content;
-use crate::files::{Files, may_follow};
+use crate::content::PemFile;
+use crate::files::{Files, check_replacement};
 use crate::{ReplicaFiles, TLS_ONLY, TlsError, provider, words};
 
-/// Bounds of taking connections.
+/// Limits for accepting connections.
 mod limits {
     use std::time::Duration;
 
-    /// From the first byte to the end of the handshake. Many clients come at once after a failover.
-    pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
-    /// Handshakes at the same time on a port whose server takes its connections one by one.
-    pub(super) const HANDSHAKES: usize = 1_024;
-    /// Pause after a failed accept, such as too many open files.
-    pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-    /// For a client to read why it was refused.
-    pub(super) const GOODBYE: Duration = Duration::from_secs(1);
-    /// How often the log says of a port that connections fail: a client tries again and again.
-    pub(super) const TELL_EVERY: Duration = Duration::from_secs(60);
+    /// The time allowed for a new connection to complete its TLS handshake. It is generous because many clients connect
+    /// at once after a failover.
+    pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// The maximum number of concurrent handshakes on a port that is served through `incoming`.
+    pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 1_024;
+    /// The delay after `accept` fails, for example because too many files are open.
+    pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+    /// How long a plaintext client is given to read why it was rejected.
+    pub(super) const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+    /// The minimum interval between log messages about rejected connections on one port, since clients retry
+    /// repeatedly.
+    pub(super) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 }
 
-/// Calls on one connection that may be cancelled before the server has looked at them. HTTP/2 libraries take twenty-one for an
-/// attack, and end the connection with all its other calls. But a server that was busy finds those of all who gave up meanwhile.
+/// The number of calls on one connection that may be cancelled before the server has accepted them.
+///
+/// By default, the HTTP/2 library treats more than twenty as an attack and closes the connection with all its other
+/// calls. A server that was briefly busy can legitimately find many more, from callers that gave up meanwhile.
 pub const CANCELLED_CALLS: usize = 1_024;
 
-/// The first byte of every TLS connection: a record of the handshake.
+/// The first byte of every TLS connection, which is the content type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// What is spoken on a port.
+/// The application protocol that a port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// gRPC, over HTTP/2.
@@ -66,32 +69,33 @@ pub enum Protocol {
     Http,
 }
 
-/// What a port shows, and whom it takes.
+/// The TLS configuration of a port: the certificate that it presents and the clients that it accepts.
 #[derive(Debug)]
-struct Side {
+struct ServerTls {
     config: Arc<ServerConfig>,
-    /// Its certificate, then those between it and the CA.
+    /// The port's certificate followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
-    /// The name that the other side's certificate must have.
+    /// The name that a client's certificate must have, if one is required.
     name: Option<ServerName<'static>>,
     trust: Option<Trust>,
 }
 
-/// The CAs that vouch for the other sides of connections.
+/// The CAs that are trusted to sign the certificates of peers.
 #[derive(Debug, Clone)]
 pub(crate) struct Trust {
     roots: Vec<CertificateDer<'static>>,
-    /// Cancelled once one of them is no longer trusted.
+    /// Cancelled once any of these CAs is no longer trusted.
     withdrawn: CancellationToken,
 }
 
 impl Trust {
-    /// Trust in these CAs. Where one of those before is not among them, the connections of that time end.
-    pub(crate) fn after(before: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
-        let withdrawn = match before {
-            Some(before) if before.roots.iter().all(|root| roots.contains(root)) => before.withdrawn.clone(),
-            Some(before) => {
-                before.withdrawn.cancel();
+    /// Creates the trust for `roots`, replacing `previous`. If a previously trusted CA has been removed, the
+    /// connections opened under the old trust are closed.
+    pub(crate) fn after(previous: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
+        let withdrawn = match previous {
+            Some(previous) if previous.roots.iter().all(|root| roots.contains(root)) => previous.withdrawn.clone(),
+            Some(previous) => {
+                previous.withdrawn.cancel();
                 CancellationToken::new()
             }
             None => CancellationToken::new(),
@@ -100,175 +104,189 @@ impl Trust {
     }
 }
 
-/// How a port takes connections. By default it takes plain text; clones are the same port.
+/// Accepts the connections of one port, with or without TLS. The default value accepts only plaintext, and clones share
+/// their state.
 #[derive(Debug, Clone, Default)]
 pub struct Door {
-    tls: Option<Arc<Files<Side>>>,
+    tls: Option<Arc<Files<ServerTls>>>,
     also_plain: bool,
-    /// Connections in plain text that are open.
+    /// The number of open plaintext connections.
     plain: Arc<AtomicUsize>,
-    told_at: Arc<Mutex<Option<Instant>>>,
+    rejection_logged_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Door {
-    /// For everybody who trusts the CA of this certificate.
+    /// Creates a TLS acceptor that presents the certificate in the given files and requires none from clients.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn with_files(cert: &Path, key: &Path, protocol: Protocol) -> Result<Self, TlsError> {
         let files =
-            Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, before: Option<&Side>| {
+            Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, previous: Option<&ServerTls>| {
                 let identity = contents[0].with_key(&contents[1])?;
-                may_follow(before.map(|before| &before.chain[..]), &identity.cert, &contents[0])?;
-                // Proxies and monitoring may know no later version than 1.2.
-                Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
+                check_replacement(previous.map(|previous| &previous.chain[..]), &identity.cert, &contents[0])?;
+                // Allow TLS 1.2, because proxies and monitoring tools may not support 1.3.
+                Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
             })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// Serves a replica's own certificate to everybody. Changed files are used only if the peer port would use them too, so a
-    /// certificate that the replica's CA has not signed never reaches clients.
+    /// Creates a TLS acceptor that presents a replica's own certificate to all clients. Changed files are used only if
+    /// the peer port would use them too, so clients never see a certificate that the replica's CA has not signed.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn with_replica_files(files: &ReplicaFiles, protocol: Protocol) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
-            let (identity, _) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
-            Ok(Side::for_everybody(identity, &[&TLS13, &TLS12], protocol))
+        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+            let (identity, _) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
+            Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// For those who know the fingerprint of this certificate. `text` has it and its key as PEM, and `name` is for errors.
+    /// Creates a TLS acceptor for clients that pin this certificate's fingerprint. `text` holds the certificate and its
+    /// key as PEM, and `name` identifies it in errors.
     ///
     /// # Errors
-    /// The text cannot be used.
+    /// Fails if the text does not contain a certificate with a matching key.
     pub fn with_certificate(name: &Path, text: &str, protocol: Protocol) -> Result<Self, TlsError> {
-        let content = Content::of(name, text);
-        let side = Side::for_everybody(content.with_key(&content)?, &[&TLS13], protocol);
+        let content = PemFile::of(name, text);
+        let side = ServerTls::without_client_auth(content.with_key(&content)?, &[&TLS13], protocol);
         Ok(Self { tls: Some(Files::fixed(side)), ..Self::default() })
     }
 
-    /// For the other replicas, and nobody else.
+    /// Creates a mutual TLS acceptor that accepts only other replicas.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// Fails if the files cannot be read or do not match each other.
     pub fn for_replicas(files: &ReplicaFiles) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, before: Option<&Side>| {
-            let (identity, roots) = ReplicaFiles::read(contents, &name, before.map(|before| &before.chain[..]))?;
+        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+            let (identity, roots) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
-            let verifier = verifier.map_err(|error| contents[2].bad(error))?;
+            let verifier = verifier.map_err(|error| contents[2].error_with_path(error))?;
             let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_client_cert_verifier(verifier);
             let chain = identity.cert.clone();
-            let config = finish(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
-            let trust = Trust::after(before.and_then(|before| before.trust.as_ref()), contents[2].certificates()?);
-            Ok(Side { config, chain, name: Some(name.clone()), trust: Some(trust) })
+            let config =
+                finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
+            let trust =
+                Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            Ok(ServerTls { config, chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
-    /// From now on the port takes plain text as well.
+    /// Sets whether the port accepts plaintext connections in addition to TLS.
     #[must_use]
     pub fn or_plain(self, allowed: bool) -> Self {
         Self { also_plain: allowed, ..self }
     }
 
-    /// How many connections in plain text are open.
+    /// Returns the number of open plaintext connections.
     pub fn plain_connections(&self) -> usize {
         self.plain.load(Ordering::Relaxed)
     }
 
-    /// The certificate that the port shows at present, then those between it and the CA; none without TLS.
+    /// Returns the certificate that the port currently presents, followed by its intermediates. The list is empty
+    /// without TLS.
     pub fn shown(&self) -> Vec<CertificateDer<'static>> {
-        self.tls.as_ref().map(|tls| tls.made().chain.clone()).unwrap_or_default()
+        self.tls.as_ref().map(|tls| tls.value().chain.clone()).unwrap_or_default()
     }
 
-    /// The CAs that vouch for the other sides at present; none where others show no certificate.
+    /// Returns the CAs currently trusted for client certificates. The list is empty if the port requires none.
     pub fn trusted(&self) -> Vec<CertificateDer<'static>> {
-        let trust = self.tls.as_ref().and_then(|tls| tls.made().trust.clone());
+        let trust = self.tls.as_ref().and_then(|tls| tls.value().trust.clone());
         trust.map(|trust| trust.roots).unwrap_or_default()
     }
 
-    /// Why the files as they are cannot be used. What they had before is, until the next start.
+    /// Returns the error from reloading the certificate files, if their current content is unusable. The previous
+    /// content stays in use until the next restart.
     pub fn refused(&self) -> Option<TlsError> {
         self.tls.as_ref().and_then(|tls| tls.refused())
     }
 
-    /// Looks whether its files have changed, which ends the connections that a CA vouched for which is no longer trusted.
+    /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections accepted under
+    /// the old trust are closed.
     pub async fn look(&self) {
         if let Some(tls) = &self.tls {
             tls.current().await;
         }
     }
 
-    /// Takes a connection that was accepted.
+    /// Sets up an accepted TCP connection, performing the TLS handshake if there is one.
     ///
     /// # Errors
-    /// It does not speak as the port demands, or its certificate is not accepted. The log has said so.
+    /// Fails if the client does not use the required protocol or its certificate is rejected. The failure has already
+    /// been logged.
     pub async fn take(&self, stream: TcpStream) -> io::Result<Connection> {
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "a connection delays small writes");
+            tracing::debug!(%error, "cannot set TCP_NODELAY on a connection");
         }
         let Some(tls) = &self.tls else { return Ok(self.plain(stream)) };
         let from = stream.peer_addr();
-        let taken = tokio::time::timeout(limits::HANDSHAKE, self.greet(tls, stream)).await;
-        let taken = taken.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
-        if let (Err(why), Ok(from)) = (&taken, from) {
-            self.tell(from, why);
+        let connection = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, self.handshake(tls, stream)).await;
+        let connection =
+            connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
+        if let (Err(why), Ok(from)) = (&connection, from) {
+            self.log_rejection(from, why);
         }
-        taken
+        connection
     }
 
-    async fn greet(&self, tls: &Arc<Files<Side>>, stream: TcpStream) -> io::Result<Connection> {
+    async fn handshake(&self, tls: &Arc<Files<ServerTls>>, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
-            // A port check.
+            // A connection that closes without sending anything is a port check.
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first[0] != HANDSHAKE_RECORD {
             if self.also_plain {
                 return Ok(self.plain(stream));
             }
-            // It counts among the connections that are taken until it has gone.
+            // Wait for the rejection here, so that the client counts toward the connection limit until it is gone.
             refuse_plain(stream).await;
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
         let side = tls.current().await;
-        let stream = TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::of_io)?;
+        let stream =
+            TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::explain_io_error)?;
         if let Some(name) = &side.name {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
             let shown = shown.ok_or(rustls::Error::NoCertificatesPresented);
             let verified = shown.and_then(|shown| verify_server_name(&ParsedCertificate::try_from(shown)?, name));
-            verified.map_err(|error| io::Error::other(words::of_handshake(&error)))?;
+            verified.map_err(|error| io::Error::other(words::describe_handshake_error(&error)))?;
         }
         Ok(Connection::secure(TlsStream::Server(stream), side.trust.as_ref()))
     }
 
     fn plain(&self, stream: TcpStream) -> Connection {
         self.plain.fetch_add(1, Ordering::Relaxed);
-        Connection { io: Either::Left(stream), distrusted: None, _counted: Some(Counted(Arc::clone(&self.plain))) }
+        Connection {
+            io: Either::Left(stream),
+            distrusted: None,
+            _counted: Some(ConnectionCountGuard(Arc::clone(&self.plain))),
+        }
     }
 
-    /// Logs why a connection was not taken, unless that was said of another a moment ago.
-    fn tell(&self, from: std::net::SocketAddr, why: &io::Error) {
-        // So port checks end.
+    /// Logs why a connection was rejected, unless another rejection was logged recently.
+    fn log_rejection(&self, from: std::net::SocketAddr, why: &io::Error) {
+        // Port checks end with these errors and are not worth logging.
         if matches!(why.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
             return;
         }
-        let mut told_at = self.told_at.lock();
-        if told_at.is_none_or(|at| at.elapsed() >= limits::TELL_EVERY) {
-            *told_at = Some(Instant::now());
-            tracing::warn!(%from, %why, "a connection was refused; further ones of the next minute are not logged");
+        let mut rejection_logged_at = self.rejection_logged_at.lock();
+        if rejection_logged_at.is_none_or(|at| at.elapsed() >= limits::REJECTION_LOG_INTERVAL) {
+            *rejection_logged_at = Some(Instant::now());
+            tracing::warn!(%from, %why, "a connection was refused; further refusals are not logged for a minute");
         }
     }
 }
 
-impl Side {
-    /// What a port shows to everybody.
-    fn for_everybody(
+impl ServerTls {
+    /// Builds a configuration that presents `identity` and requires no client certificate.
+    fn without_client_auth(
         identity: CertifiedKey,
         versions: &[&'static SupportedProtocolVersion],
         protocol: Protocol,
@@ -276,12 +294,12 @@ impl Side {
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
         let builder = builder.expect("the provider knows these versions").with_no_client_auth();
         let chain = identity.cert.clone();
-        let config = finish(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), protocol);
+        let config = finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), protocol);
         Self { config, chain, name: None, trust: None }
     }
 }
 
-fn finish(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
+fn finish_config(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
     config.alpn_protocols = match protocol {
         Protocol::Grpc => vec![b"h2".to_vec()],
         Protocol::Http => vec![b"http/1.1".to_vec()],
@@ -292,23 +310,24 @@ fn finish(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Tells a client in its own protocol that it has to speak TLS.
+/// Tells a plaintext client, in its own protocol, that it must use TLS.
 async fn refuse_plain(mut stream: TcpStream) {
-    let said = async {
+    let rejection = async {
         let mut first = [0; 3];
         stream.read_exact(&mut first).await?;
-        // So HTTP/2 begins, and no method of HTTP/1.
+        // The HTTP/2 preface begins with `PRI`, and no HTTP/1 method does.
         let answer = if first == *b"PRI" { go_away(TLS_ONLY) } else { bad_request(TLS_ONLY) };
         stream.write_all(&answer).await?;
         stream.shutdown().await?;
-        // What is closed with unread input may lose its last words.
+        // Drain the input, because closing a socket with unread data resets it and may discard the response.
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
-    // It need not listen.
-    let _ = tokio::time::timeout(limits::GOODBYE, said).await;
+    // Ignore errors, because the client may not read the response.
+    let _ = tokio::time::timeout(limits::REJECTION_TIMEOUT, rejection).await;
 }
 
-/// HTTP/2's first frame of a server, SETTINGS, and GOAWAY with INADEQUATE_SECURITY: no call on the connection was begun.
+/// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
+/// its calls were started.
 fn go_away(why: &str) -> Vec<u8> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const KIND_FLAGS_STREAM: [u8; 6] = [7, 0, 0, 0, 0, 0];
@@ -319,11 +338,11 @@ fn go_away(why: &str) -> Vec<u8> {
 
 fn bad_request(why: &str) -> Vec<u8> {
     let head = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n";
-    let text = format!("{why}. Browsers and curl begin its address with https://\n");
+    let text = format!("{why}. In a browser or curl, use an https:// address\n");
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 
-/// The connections of a port, for servers that take them from a stream.
+/// Returns the connections of `listener` as a stream, after `door` has performed their handshakes.
 pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accepted = stream::unfold(listener, |listener| async move {
         loop {
@@ -331,32 +350,32 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
                 Ok((stream, _)) => return Some((stream, listener)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(limits::ACCEPT_PAUSE).await;
+                    tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     });
-    let taken = accepted.map(move |stream| {
+    let connection = accepted.map(move |stream| {
         let door = door.clone();
         async move { door.take(stream).await }
     });
-    taken.buffer_unordered(limits::HANDSHAKES)
+    connection.buffer_unordered(limits::CONCURRENT_HANDSHAKES_MAX)
 }
 
-/// A connection, in TLS or in plain text.
+/// A TLS or plaintext connection.
 #[derive(Debug)]
 pub struct Connection {
     io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    /// Done once the CA that vouched for the other side is no longer trusted.
+    /// Completes once the trust under which the peer was verified has been withdrawn.
     distrusted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    _counted: Option<Counted>,
+    _counted: Option<ConnectionCountGuard>,
 }
 
 /// Counts a connection until it is dropped.
 #[derive(Debug)]
-struct Counted(Arc<AtomicUsize>);
+struct ConnectionCountGuard(Arc<AtomicUsize>);
 
-impl Drop for Counted {
+impl Drop for ConnectionCountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -368,19 +387,19 @@ impl Connection {
         Self { io: Either::Right(Box::new(stream)), distrusted, _counted: None }
     }
 
-    /// One that was made from here.
+    /// Wraps an outgoing plaintext connection.
     pub(crate) fn plain(stream: TcpStream) -> Self {
         Self { io: Either::Left(stream), distrusted: None, _counted: None }
     }
 
-    /// Whether it is encrypted.
+    /// Returns `true` if the connection uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self.io, Either::Right(_))
     }
 }
 
 impl tonic::transport::server::Connected for Connection {
-    // No service asks for more.
+    // No service needs information about the connection.
     type ConnectInfo = ();
 
     fn connect_info(&self) -> Self::ConnectInfo {}
@@ -388,9 +407,9 @@ impl tonic::transport::server::Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // HTTP/2 always reads, so the connection ends at once.
+        // HTTP/2 always has a read pending, so this closes the connection immediately.
         if self.distrusted.as_mut().is_some_and(|distrusted| distrusted.as_mut().poll(cx).is_ready()) {
-            let why = "the CA that vouched for the other side is no longer trusted";
+            let why = "the CA that signed the peer's certificate is no longer trusted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, why)));
         }
         Pin::new(&mut self.io).poll_read(cx, buffer)

@@ -1,12 +1,10 @@
-//! Makes certificates, and describes any.
+//! Creates certificates for Remuda, and describes and checks existing ones.
 //!
-//! | certificate | signed by | names | valid |
+//! | certificate | signed by | names | validity |
 //! |---|---|---|---|
-//! | of a CA | itself | none | as asked |
-//! | of a replica | the CA | its hosts, loopback, and the name of all replicas | as asked, within the CA's time |
-//! | of an agent | itself | one that nobody checks | for ever: it is known by its fingerprint |
-//!
-//! Never here: where they are kept.
+//! | CA | itself | none | as requested |
+//! | replica | the CA | its hosts, loopback, and the name that all replicas share | as requested, but not beyond the CA's |
+//! | agent | itself | one that is never verified | unlimited, because it is pinned by its fingerprint |
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -22,40 +20,41 @@ use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use x509_parser::extensions::GeneralName;
 
-use crate::content::Content;
-use crate::files::vouched;
+use crate::content::PemFile;
+use crate::files::verify_chain;
 use crate::{AGENT_NAME, Fingerprint, TlsError, words};
 
-/// What clients on a replica's own host call it.
+/// The names by which clients on the same host reach a replica.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone)]
 pub struct Pair {
-    /// The certificate.
+    /// The certificate, as PEM.
     pub cert: String,
-    /// The key.
+    /// The private key, as PEM.
     pub key: String,
 }
 
-/// From when until when a certificate is valid.
+/// The period during which a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// The first moment.
+    /// The start of the validity period.
     pub from: SystemTime,
-    /// The last.
+    /// The end of the validity period.
     pub until: SystemTime,
 }
 
 impl Validity {
-    /// From a day ago, for hosts whose clocks are behind, and for so many days from now on.
+    /// Returns a period that ends `days` days from now. It starts one day ago, to allow for hosts whose clocks are
+    /// behind.
     pub fn days(days: u32) -> Self {
         const DAY: Duration = Duration::from_secs(86_400);
         let now = SystemTime::now();
         Self { from: now - DAY, until: now + DAY * days }
     }
 
-    /// That a certificate is not valid yet, if so, in words for people.
+    /// Returns a human-readable message if the period has not started yet.
     pub fn begins_later(self) -> Option<String> {
         let (from, now) = (humantime::format_rfc3339_seconds(self.from), SystemTime::now());
         let clock = humantime::format_rfc3339_seconds(now);
@@ -69,41 +68,44 @@ impl Validity {
     }
 }
 
-/// A CA.
+/// Creates a self-signed CA.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if no randomness is available for the key.
 pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     let key = new_key()?;
     let mut params = params(&[], "Remuda CA", &key)?;
     validity.apply(&mut params);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let cert = params.self_signed(&key).map_err(failed)?;
+    let cert = params.self_signed(&key).map_err(generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
-/// The certificate of a replica, which clients reach at these hosts. `name` is that of all replicas.
+/// Creates a certificate, signed by `ca`, for a replica that clients reach at `hosts`. `name` is the name that all
+/// replicas share.
 ///
 /// # Errors
-/// A host is none, or the CA's key is not that of its certificate.
+/// Fails if a host is invalid, the CA has expired, or the CA's key does not match its certificate.
 pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> Result<Pair, TlsError> {
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
-        return Err(TlsError(format!("{wrong:?} is neither the name nor the address of a host")));
+        return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
-    let (authority, key) = (Content::of(Path::new("ca.pem"), &ca.cert), Content::of(Path::new("ca.key"), &ca.key));
-    let signs = KeyPair::try_from(&key.private_key()?).map_err(|_| {
+    let (authority, key) = (PemFile::of(Path::new("ca.pem"), &ca.cert), PemFile::of(Path::new("ca.key"), &ca.key));
+    let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
-        key.bad(format!("its key cannot sign in this form: `{command}` changes it; ECDSA P-256 or P-384 and RSA can"))
+        key.error_with_path(format!(
+            "the key cannot be used for signing: it must be ECDSA P-256, P-384 or RSA in PKCS#8 format. \
+             To convert it to PKCS#8, run `{command}`"
+        ))
     })?;
-    let issuer =
-        Issuer::from_ca_cert_der(&authority.certificates()?[0], signs).map_err(|error| authority.bad(error))?;
+    let issuer = Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key)
+        .map_err(|error| authority.error_with_path(error))?;
     let ends = describe_all(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
     if ends < SystemTime::now() {
         let ended = humantime::format_rfc3339_seconds(ends);
-        return Err(
-            authority.bad(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`"))
-        );
+        return Err(authority
+            .error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`")));
     }
     let mut names: Vec<String> = hosts.to_vec();
     names.extend(LOOPBACK.iter().map(|host| (*host).to_owned()).filter(|host| !hosts.contains(host)));
@@ -114,39 +116,40 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let cert = params.signed_by(&key, &issuer).map_err(failed)?;
-    match vouched(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
-        Err(error) if words::of_time(&error).is_none() => {
-            Err(TlsError("the CA's key is not that of its certificate".to_owned()))
+    let cert = params.signed_by(&key, &issuer).map_err(generation_error)?;
+    match verify_chain(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
+        Err(error) if words::describe_date_error(&error).is_none() => {
+            Err(TlsError("the CA's key does not match its certificate".to_owned()))
         }
         Ok(()) | Err(_) => Ok(Pair { cert: cert.pem(), key: key.serialize_pem() }),
     }
 }
 
-/// The certificate of an agent.
+/// Creates a self-signed certificate for an agent.
 ///
 /// # Errors
-/// There is no randomness.
+/// Fails if no randomness is available for the key.
 pub fn agent() -> Result<Pair, TlsError> {
     let key = new_key()?;
-    let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(failed)?;
+    let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
-/// Fast on both sides, and known to every library.
+/// Generates an ECDSA P-256 key, which is fast for both sides and supported by every library.
 fn new_key() -> Result<KeyPair, TlsError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)
 }
 
-/// A subject of its own for each key: two CAs of one name would be taken for each other.
+/// Returns certificate parameters whose subject is unique to `key`, because two CAs with the same name would be
+/// confused.
 fn params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
-    let mut params = CertificateParams::new(names).map_err(failed)?;
+    let mut params = CertificateParams::new(names).map_err(generation_error)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
     params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex(&digest[..4])));
     Ok(params)
 }
 
-fn failed(error: rcgen::Error) -> TlsError {
+fn generation_error(error: rcgen::Error) -> TlsError {
     TlsError(format!("cannot make a certificate: {error}"))
 }
 
@@ -158,41 +161,43 @@ fn unix(time: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
-/// What a certificate says.
+/// The main fields of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// Whose it is.
+    /// The distinguished name of the certificate's subject.
     pub subject: String,
-    /// Who signed it.
+    /// The distinguished name of the certificate's issuer.
     pub issuer: String,
-    /// The hosts that it is for.
+    /// The host names and addresses for which the certificate is valid.
     pub names: Vec<String>,
-    /// When it is valid.
+    /// The period during which the certificate is valid.
     pub validity: Validity,
-    /// Whether it may sign others.
+    /// Whether the certificate may sign other certificates.
     pub is_ca: bool,
-    /// Its SHA-256.
+    /// The SHA-256 hash of the certificate.
     pub fingerprint: Fingerprint,
 }
 
 impl Description {
-    /// Whether it is one that others trust by itself.
+    /// Returns `true` if the certificate is a CA or self-signed, so that it can be trusted directly.
     fn is_root(&self) -> bool {
         self.is_ca || self.subject == self.issuer
     }
 }
 
-/// The certificates in a file, the first of which is its own.
+/// Describes the certificates in a file, in order. The first is normally the end-entity certificate.
 ///
 /// # Errors
-/// It cannot be read, or has none.
+/// Fails if the file cannot be read or contains no certificate.
 pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
-    describe_all(&Content::read(path)?)
+    describe_all(&PemFile::read(path)?)
 }
 
-/// The time of the certificate that is the first to end of those by which others accept a chain. They look for a way from its
-/// first certificate to a CA that they trust: one of these, or another that is not known here. What is not on the way does not
-/// matter, such as an older signature for a CA that they know by now.
+/// Returns the validity of the certificate whose expiry will make peers stop accepting `chain`.
+///
+/// Peers look for a path from the chain's first certificate to a CA that they trust, which may be one of `cas` or one
+/// that is unknown here. Certificates off that path are ignored, such as an old cross-signature for a CA that peers now
+/// trust directly.
 pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Option<Validity> {
     let describe = |all: &[CertificateDer<'static>]| all.iter().map(|der| describe_one(der).ok()).collect::<Vec<_>>();
     let (shown, trusted) = (describe(chain), describe(cas));
@@ -205,7 +210,7 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
         let good =
             cas.iter().zip(&trusted).filter(|(_, ca)| ca.as_ref().is_some_and(|ca| ca.validity.until >= end.until));
         roots.add_parsable_certificates(good.map(|(der, _)| der.clone()));
-        vouched(chain, &roots, unix(end.until)).is_ok()
+        verify_chain(chain, &roots, unix(end.until)).is_ok()
     };
     if let Some(end) = ends.iter().find(leads_to_a_ca) {
         return Some(*end);
@@ -214,48 +219,53 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
     signers.max_by_key(|signer| signer.until).into_iter().chain([own.validity]).min_by_key(|end| end.until)
 }
 
-/// The certificates in a PEM text that was read elsewhere, and why they cannot be used now, if so. `name` is for errors.
+/// Describes the certificates in the PEM `text`. Also returns an error if they are expired or not valid yet. `name`
+/// identifies the text in errors.
 ///
 /// # Errors
-/// It has none, or one is damaged.
+/// Fails if the text contains no certificate or one is damaged.
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
-    let content = Content::of(name, text);
-    let late = in_time(&content.certificates()?, &[]).err();
-    Ok((describe_all(&content)?, late.map(|error| content.bad(words::of_handshake(&error)))))
+    let content = PemFile::of(name, text);
+    let date_error = check_dates(&content.certificates()?, &[]).err();
+    Ok((
+        describe_all(&content)?,
+        date_error.map(|error| content.error_with_path(words::describe_handshake_error(&error))),
+    ))
 }
 
-/// The fingerprint of the first certificate in a PEM text.
+/// Returns the fingerprint of the first certificate in the PEM `text`.
 ///
 /// # Errors
-/// It has none.
+/// Fails if the text contains no certificate.
 pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
-    let certificates = Content::of(name, text).certificates()?;
+    let certificates = PemFile::of(name, text).certificates()?;
     Ok(Sha256::digest(&certificates[0]).into())
 }
 
-/// Why a certificate cannot be used: its date, its key if there is one, or the CA where it should have signed it.
+/// Checks that a certificate is currently valid, matches `key` if one is given, and is signed by `ca` if one is given.
 ///
 /// # Errors
-/// The first reason.
+/// Returns the first problem found.
 pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), TlsError> {
-    let content = Content::read(cert)?;
+    let content = PemFile::read(cert)?;
     let chain = match key {
-        Some(key) => content.with_key(&Content::read(key)?)?.cert,
+        Some(key) => content.with_key(&PemFile::read(key)?)?.cert,
         None => content.certificates()?,
     };
-    let own = describe_one(&chain[0]).map_err(|why| content.bad(why))?;
+    let own = describe_one(&chain[0]).map_err(|why| content.error_with_path(why))?;
     let checked = match ca.filter(|_| !own.is_root()) {
         Some(ca) => {
-            let ca = Content::read(ca)?;
-            vouched(&chain, &ca.roots()?, UnixTime::now()).and(in_time(&chain, &ca.certificates()?))
+            let ca = PemFile::read(ca)?;
+            verify_chain(&chain, &ca.roots()?, UnixTime::now()).and(check_dates(&chain, &ca.certificates()?))
         }
-        None => in_time(&chain, &[]),
+        None => check_dates(&chain, &[]),
     };
-    checked.map_err(|error| content.bad(words::of_handshake(&error)))
+    checked.map_err(|error| content.error_with_path(words::describe_handshake_error(&error)))
 }
 
-/// Whether a chain is accepted now, by its dates. Of CAs the last counts: an old one may stay in the file.
-fn in_time(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
+/// Checks that `chain` is currently within its validity period. For a file of CAs, the one that expires last counts,
+/// because an old CA may remain in the file.
+fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
     let all: Vec<Description> = chain.iter().filter_map(|der| describe_one(der).ok()).collect();
     let found = if all.first().is_some_and(Description::is_root) {
         all.iter().map(|ca| ca.validity).max_by_key(|ca| ca.until)
@@ -273,12 +283,13 @@ fn in_time(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -
     Ok(())
 }
 
-fn describe_all(content: &Content) -> Result<Vec<Description>, TlsError> {
-    content.certificates()?.iter().map(|der| describe_one(der).map_err(|why| content.bad(why))).collect()
+fn describe_all(content: &PemFile) -> Result<Vec<Description>, TlsError> {
+    content.certificates()?.iter().map(|der| describe_one(der).map_err(|why| content.error_with_path(why))).collect()
 }
 
 fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
-    let (_, found) = x509_parser::parse_x509_certificate(der).map_err(|error| format!("a certificate: {error}"))?;
+    let (_, found) =
+        x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
     let names = found.subject_alternative_name().map_err(|error| format!("a certificate's names: {error}"))?;
     let names = names.map(|names| names.value.general_names.iter().filter_map(host).collect()).unwrap_or_default();
     let moment = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));
@@ -307,7 +318,7 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// Bytes as hexadecimal digits.
+/// Formats `bytes` as lowercase hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
@@ -321,8 +332,13 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// A certificate, of a CA unless it is called `own`. Without a signer it signs itself.
-    fn made(name: &str, key: &KeyPair, until: SystemTime, signer: Option<(&str, &KeyPair)>) -> CertificateDer<'static> {
+    /// Creates a test certificate, which is a CA unless its name is `own`. Without a signer, it is self-signed.
+    fn make_certificate(
+        name: &str,
+        key: &KeyPair,
+        until: SystemTime,
+        signer: Option<(&str, &KeyPair)>,
+    ) -> CertificateDer<'static> {
         let ca = |name: &str, key: &KeyPair| {
             let mut params = params(&[], name, key).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -333,24 +349,24 @@ mod tests {
             own.is_ca = IsCa::NoCa;
         }
         Validity { from: until - DAY * 400, until }.apply(&mut own);
-        let (signer, signs) = signer.unwrap_or((name, key));
-        own.signed_by(key, &Issuer::new(ca(signer, signs), signs)).unwrap().der().clone()
+        let (signer, signing_key) = signer.unwrap_or((name, key));
+        own.signed_by(key, &Issuer::new(ca(signer, signing_key), signing_key)).unwrap().der().clone()
     }
 
     #[test]
-    fn a_chain_ends_with_the_last_way_to_a_ca_and_not_with_what_nobody_needs() {
+    fn chain_expiry_ignores_certificates_off_the_trust_path() {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now);
         let keys: Vec<KeyPair> = (0..4).map(|_| new_key().unwrap()).collect();
         let [old, root, between, own] = &keys[..] else { unreachable!("there are four") };
         let expired = now - DAY * 10;
-        let old_ca = made("old", old, expired, None);
-        let new_ca = made("root", root, now + DAY * 900, None);
-        // The same CA, as the old one has vouched for it.
-        let crossed = made("root", root, expired, Some(("old", old)));
+        let old_ca = make_certificate("old", old, expired, None);
+        let new_ca = make_certificate("root", root, now + DAY * 900, None);
+        // The new root, cross-signed by the old one.
+        let crossed = make_certificate("root", root, expired, Some(("old", old)));
         let chain = |between_until| {
-            let signed = made("between", between, between_until, Some(("root", root)));
-            vec![made("own", own, now + DAY * 90, Some(("between", between))), signed, crossed.clone()]
+            let signed = make_certificate("between", between, between_until, Some(("root", root)));
+            vec![make_certificate("own", own, now + DAY * 90, Some(("between", between))), signed, crossed.clone()]
         };
         let good = chain(now + DAY * 300);
         let ends = |chain: &[_], cas: &[_]| accepted(chain, cas).unwrap().until;

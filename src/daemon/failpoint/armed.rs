@@ -1,4 +1,4 @@
-//! The failpoints that the environment has armed.
+//! The debug-build implementation of failpoints, which reads their configuration from the environment.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::places;
 
-/// What happens at a place.
+/// The action that a failpoint performs when it triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Abort,
@@ -19,7 +19,7 @@ pub(super) enum Action {
 }
 
 impl Action {
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Action::Abort => "abort",
             Action::Error => "error",
@@ -29,53 +29,54 @@ impl Action {
     }
 }
 
-/// An armed place.
+/// A failpoint that the environment has enabled.
 #[derive(Debug)]
 pub(super) struct Failpoint {
     pub(super) action: Action,
-    /// The only hit that acts, counted from 1; all of them if absent.
+    /// The number of the only hit that triggers the action, counted from 1. If `None`, every hit does.
     pub(super) only: Option<u64>,
     hits: AtomicU64,
 }
 
-/// Passes the place `name`, and acts as the environment says. `error` is passed over.
+/// Performs the action configured for the failpoint `name`, if any. The `error` action is ignored.
 pub fn hit(name: &'static str) {
-    if let Some(action) = due(name)
+    if let Some(action) = triggered_action(name)
         && action != Action::Error
     {
         perform(name, action);
     }
 }
 
-/// Passes the place `name`; true if its operation shall be taken as failed.
+/// Performs the action configured for the failpoint `name`, and returns `true` if the caller should simulate a failure.
 pub fn fails(name: &'static str) -> bool {
-    let Some(action) = due(name) else { return false };
+    let Some(action) = triggered_action(name) else { return false };
     perform(name, action);
     action == Action::Error
 }
 
-fn due(name: &'static str) -> Option<Action> {
+fn triggered_action(name: &'static str) -> Option<Action> {
     static ARMED: OnceLock<HashMap<String, Failpoint>> = OnceLock::new();
     let armed = ARMED.get_or_init(|| {
         let text = std::env::var("REMUDA_FAILPOINTS").unwrap_or_default();
         parse(&text).unwrap_or_else(|reason| panic!("REMUDA_FAILPOINTS: {reason}"))
     });
     let failpoint = armed.get(name)?;
-    // A hit before the gate is there does not count.
-    if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_open(Path::new(&gate), name)) {
+    // Hits do not count until the gate file exists.
+    if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_gate_open(Path::new(&gate), name)) {
         return None;
     }
     let hits = failpoint.hits.fetch_add(1, Ordering::Relaxed) + 1;
     failpoint.only.is_none_or(|only| only == hits).then_some(failpoint.action)
 }
 
-/// A file is the gate of all places, a folder has one for each.
-pub(super) fn is_open(gate: &Path, name: &str) -> bool {
+/// Returns `true` if the gate is open for the failpoint `name`. A gate file opens all failpoints, while a gate
+/// directory needs one file per failpoint.
+pub(super) fn is_gate_open(gate: &Path, name: &str) -> bool {
     if gate.is_dir() { gate.join(name).exists() } else { gate.exists() }
 }
 
 fn perform(name: &'static str, action: Action) {
-    mark(name, action);
+    record_hit(name, action);
     match action {
         Action::Error => {}
         Action::Abort => std::process::abort(),
@@ -86,9 +87,9 @@ fn perform(name: &'static str, action: Action) {
     }
 }
 
-fn mark(name: &str, action: Action) {
+fn record_hit(name: &str, action: Action) {
     let Some(path) = std::env::var_os("REMUDA_FAILPOINT_MARKS") else { return };
-    let line = format!("{name} {} {}\n", action.word(), std::process::id());
+    let line = format!("{name} {} {}\n", action.as_str(), std::process::id());
     let file = std::fs::OpenOptions::new().create(true).append(true).open(&path);
     if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
         panic!("REMUDA_FAILPOINT_MARKS: {}: {error}", path.display());

@@ -1,9 +1,7 @@
-//! What values look like, in the file and as text.
+//! The types of setting values, and how they are parsed from TOML and from the text of variables and flags.
 //!
-//! Invariants
-//! * Both ways give the same value: a flag and the file cannot mean different things.
-//!
-//! Never here: which key takes which form.
+//! # Invariants
+//! * A value has the same meaning in the file as in a variable or flag.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,76 +12,79 @@ use toml::{Spanned, Table, Value};
 use crate::address::with_bracket_hint;
 use crate::files;
 
-/// Says what is wrong with a text, if anything.
+/// A function that validates a string and returns a description of the problem if it is invalid.
 pub type Check = fn(&str) -> Result<(), String>;
 
-/// Says what is wrong with a list of texts, if anything.
+/// A function that validates a list of strings and returns a description of the problem if it is invalid.
 pub type ListCheck = fn(&[String]) -> Result<(), String>;
 
-/// What a value must look like.
+/// The type of a setting's value and the constraints on it.
 #[derive(Debug, Clone, Copy)]
 pub enum Form {
-    /// A whole number within bounds.
+    /// An integer within an inclusive range.
     Number {
-        /// The least.
+        /// The smallest allowed value.
         min: u64,
-        /// The most.
+        /// The largest allowed value.
         max: u64,
     },
-    /// `true` or `false`.
+    /// A boolean, written as `true` or `false`.
     Flag,
-    /// A path of the file system, not empty. `~` is the home folder.
+    /// A non-empty file system path. A leading `~` expands to the home directory.
     Path,
-    /// `ip:port`.
+    /// A socket address, written as `ip:port`.
     Address,
-    /// One of a few words.
+    /// One of a fixed set of keywords.
     Word(&'static [&'static str]),
-    /// A text that this check accepts.
+    /// A string that the given function validates.
     Text(Check),
-    /// A list of texts that this check accepts; in variables and flags one text, cut at white space and at these characters.
+    /// A list of strings. In a variable or flag, the items are separated by whitespace or by one of the characters in
+    /// `between`.
     List {
-        /// What else stands between two of them.
+        /// The characters that separate items, in addition to whitespace.
         between: &'static [char],
-        /// What they must be.
+        /// The function that validates the list.
         check: ListCheck,
     },
-    /// A table of texts; only in the file.
+    /// A table of strings. It can only be set in the file.
     Table,
-    /// A list of tables, whose keys the schema lists under this one's path; only in the file.
+    /// A list of tables, whose keys the schema lists under this setting's path. It can only be set in the file.
     Tables,
 }
 
-/// What is wrong with a value of the file, and at which byte.
-pub(super) struct Fault {
+/// A problem with a value in the settings file, and its byte offset.
+pub(super) struct ValueError {
     pub(super) at: usize,
     pub(super) problem: String,
 }
 
 impl Form {
-    /// The value that a text means.
+    /// Parses and validates the text of a variable, flag or default.
     pub(super) fn parse(&self, text: &str) -> Result<Value, String> {
         let checked = |check: &Check| check(text).map(|()| Value::String(text.to_owned()));
         match self {
-            Form::Number { .. } => text.parse().map_or_else(|_| self.refuse(text), |number| self.number(number)),
-            Form::Flag => text.parse().map(Value::Boolean).or_else(|_| self.refuse(text)),
+            Form::Number { .. } => text.parse().map_or_else(|_| self.invalid_value(text), |number| self.number(number)),
+            Form::Flag => text.parse().map(Value::Boolean).or_else(|_| self.invalid_value(text)),
             Form::Path | Form::Address | Form::Word(_) => self.string(text),
             Form::Text(check) => checked(check),
             Form::List { between, check } => {
-                let cut = |c: char| c.is_whitespace() || between.contains(&c);
-                let items = text.split(cut).filter(|text| !text.is_empty());
+                let is_separator = |c: char| c.is_whitespace() || between.contains(&c);
+                let items = text.split(is_separator).filter(|text| !text.is_empty());
                 list(items.map(str::to_owned).collect(), *check)
             }
             Form::Table | Form::Tables => Err("can only be given in the file".to_owned()),
         }
     }
 
-    /// The value that stands in the file. A list of tables is not read here: its keys are the schema's.
-    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, Fault> {
+    /// Validates and converts a value from the settings file. Lists of tables are not handled here, because their keys
+    /// are defined by the schema.
+    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
         let at = found.span().start;
         let value = match (self, found.get_ref()) {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
-                u64::from_str_radix(&digits, number.radix()).map_or_else(|_| self.refuse(&digits), |n| self.number(n))
+                u64::from_str_radix(&digits, number.radix())
+                    .map_or_else(|_| self.invalid_value(&digits), |n| self.number(n))
             }
             (Form::Flag, DeValue::Boolean(flag)) => Ok(Value::Boolean(*flag)),
             (Form::Path | Form::Address | Form::Word(_), DeValue::String(text)) => self.string(text),
@@ -93,20 +94,20 @@ impl Form {
                 list(texts, *check)
             }
             (Form::Table, DeValue::Table(table)) => return self.table(table),
-            (_, other) => Err(format!("must be {}, not {}", self.wanted(), shown(other))),
+            (_, other) => Err(format!("must be {}, not {}", self.expected_description(), describe_value(other))),
         };
-        value.map_err(|problem| Fault { at, problem })
+        value.map_err(|problem| ValueError { at, problem })
     }
 
     fn number(&self, number: u64) -> Result<Value, String> {
         match (self, i64::try_from(number)) {
             (Form::Number { min, max }, Ok(value)) if (*min..=*max).contains(&number) => Ok(Value::Integer(value)),
-            _ => self.refuse(&number.to_string()),
+            _ => self.invalid_value(&number.to_string()),
         }
     }
 
     fn string(&self, text: &str) -> Result<Value, String> {
-        let fits = match self {
+        let is_valid = match self {
             Form::Path if !text.is_empty() && !text.contains('\0') => return path(text),
             Form::Path => false,
             Form::Address => text.parse::<SocketAddr>().is_ok(),
@@ -114,33 +115,33 @@ impl Form {
             _ => true,
         };
         match self {
-            _ if fits => Ok(Value::String(text.to_owned())),
-            Form::Address => self.refuse(text).map_err(|problem| with_bracket_hint(problem, text)),
-            _ => self.refuse(text),
+            _ if is_valid => Ok(Value::String(text.to_owned())),
+            Form::Address => self.invalid_value(text).map_err(|problem| with_bracket_hint(problem, text)),
+            _ => self.invalid_value(text),
         }
     }
 
-    fn table(&self, table: &DeTable<'_>) -> Result<Value, Fault> {
+    fn table(&self, table: &DeTable<'_>) -> Result<Value, ValueError> {
         let entries = table.iter().map(|(name, value)| Ok((name.get_ref().to_string(), self.text(value)?.into())));
         entries.collect::<Result<Table, _>>().map(Value::Table)
     }
 
-    /// A text within a list or a table.
-    fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, Fault> {
+    /// Returns an item of a list or table as a string, or fails if it has another type.
+    fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, ValueError> {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
-                let problem = format!("must be {}, but holds {}", self.wanted(), shown(other));
-                Err(Fault { at: item.span().start, problem })
+                let problem = format!("must be {}, but holds {}", self.expected_description(), describe_value(other));
+                Err(ValueError { at: item.span().start, problem })
             }
         }
     }
 
-    fn refuse<T>(&self, text: &str) -> Result<T, String> {
-        Err(format!("must be {}, not {text:?}", self.wanted()))
+    fn invalid_value<T>(&self, text: &str) -> Result<T, String> {
+        Err(format!("must be {}, not {text:?}", self.expected_description()))
     }
 
-    fn wanted(&self) -> String {
+    fn expected_description(&self) -> String {
         match self {
             Form::Number { min, max } => format!("a whole number from {min} to {max}"),
             Form::Flag => "true or false".to_owned(),
@@ -155,19 +156,19 @@ impl Form {
     }
 }
 
-/// A path; one that begins with `~` lies in the home folder of the process's user.
+/// Converts `text` to a path value, expanding a leading `~` to the current user's home directory.
 fn path(text: &str) -> Result<Value, String> {
     let located = files::locate(Path::new(text))?;
     let located = located.into_os_string().into_string();
-    located.map(Value::String).map_err(|_| "lies in a home folder whose name is not UTF-8".to_owned())
+    located.map(Value::String).map_err(|_| "is in a home directory whose path is not valid UTF-8".to_owned())
 }
 
 fn list(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {
     check(&texts).map(|()| Value::Array(texts.into_iter().map(Value::String).collect()))
 }
 
-/// A value of the file as a message shows it.
-pub(super) fn shown(value: &DeValue<'_>) -> String {
+/// Formats a value from the settings file for an error message.
+pub(super) fn describe_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => format!("{text:?}"),
         DeValue::Integer(number) => number.to_string(),

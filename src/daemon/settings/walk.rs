@@ -1,94 +1,98 @@
-//! The file's tables, walked against the schema.
+//! Validates the tables of a settings file against the schema.
 //!
-//! Reading a file into a struct would stop at the first mistake and know no line; the walk finds all of them, and notes
-//! where each key stands for the rules that come after.
-//!
-//! Never here: what a value must look like.
+//! Deserializing straight into a struct would stop at the first error and lose the line numbers. Walking the file finds
+//! every error, and records the line of each key for later checks.
 
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
-use super::form::shown;
-use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, put};
+use super::form::describe_value;
+use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, insert_at_path};
 
-/// A walk through one file.
+/// The state of a validation pass over one settings file.
 pub(super) struct Walk<'a> {
     pub(super) schema: &'a Schema,
-    /// The place of a byte of the file.
+    /// Maps a byte offset in the file to its file name and line.
     pub(super) place: &'a dyn Fn(usize) -> Origin,
     pub(super) settings: &'a mut Settings,
     pub(super) problems: &'a mut Vec<Problem>,
 }
 
 impl Walk<'_> {
-    /// The keys of the section at `prefix`, a path that ends with a dot, or nothing for the top.
+    /// Validates and stores the keys of one section. `prefix` is the section's path with a trailing dot, or empty for
+    /// the top level.
     pub(super) fn section(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let path = format!("{prefix}{}", name.get_ref());
             let inside = format!("{path}.");
-            self.note(&path, name.span().start);
-            // A quoted name with a dot in it is one name; the schema's dots are sections.
+            self.record_origin(&path, name.span().start);
+            // A quoted name that contains a dot is a single key, so it must not match a schema path, in which dots
+            // separate sections.
             let known = self.schema.find(&path).filter(|_| !name.get_ref().contains('.'));
             match (known, value.get_ref()) {
                 (Some(Key { form: Form::Tables, .. }), DeValue::Array(items)) => {
                     let tables = items.iter().enumerate().map(|(i, item)| self.row(&path, i, item)).collect();
-                    put(&mut self.settings.values, &path, Value::Array(tables));
+                    insert_at_path(&mut self.settings.values, &path, Value::Array(tables));
                 }
                 (Some(key), _) => {
                     if let Some(value) = self.value(key, &path, value) {
-                        put(&mut self.settings.values, &path, value);
+                        insert_at_path(&mut self.settings.values, &path, value);
                     }
                 }
                 (None, DeValue::Table(table)) if self.schema.keys.iter().any(|key| key.path.starts_with(&inside)) => {
                     self.section(&inside, table);
                 }
-                (None, _) => self.refuse(&path, name.span().start, self.schema.unknown(&path)),
+                (None, _) => self.report_problem(&path, name.span().start, self.schema.unknown_key_message(&path)),
             }
         }
     }
 
-    /// One table of a list of them.
+    /// Validates and converts one entry in a list of tables.
     fn row(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
-        let (at, path) = (item.span().start, format!("{list}[{index}]"));
-        self.note(&path, at);
+        let (offset, path) = (item.span().start, format!("{list}[{index}]"));
+        self.record_origin(&path, offset);
         let mut row = Table::new();
         let DeValue::Table(table) = item.get_ref() else {
-            self.refuse(&path, at, format!("must be a table, not {}", shown(item.get_ref())));
+            self.report_problem(&path, offset, format!("must be a table, not {}", describe_value(item.get_ref())));
             return Value::Table(row);
         };
         for (name, value) in table {
-            let (at, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
-            self.note(&path, at);
+            let (offset, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
+            self.record_origin(&path, offset);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
                 Some(key) => row.extend(self.value(key, &path, value).map(|value| (name.get_ref().to_string(), value))),
-                None => self.refuse(&path, at, self.schema.unknown(&format!("{list}.{}", name.get_ref()))),
+                None => self.report_problem(
+                    &path,
+                    offset,
+                    self.schema.unknown_key_message(&format!("{list}.{}", name.get_ref())),
+                ),
             }
         }
         for key in self.schema.keys.iter().filter(|key| key.unset == Unset::Refused) {
             let name = key.path.strip_prefix(list).and_then(|rest| rest.strip_prefix('.'));
             if let Some(name) = name.filter(|name| !table.keys().any(|key| key.get_ref() == name)) {
-                self.refuse(&format!("{path}.{name}"), at, format!("must be set. {}", key.meaning));
+                self.report_problem(&format!("{path}.{name}"), offset, format!("must be set. {}", key.meaning));
             }
         }
         Value::Table(row)
     }
 
-    /// The value of a key, unless it is not of its form.
+    /// Converts the value of `key`. If it is invalid, records the problem and returns `None`.
     fn value(&mut self, key: &Key, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         match key.form.convert(value) {
             Ok(value) => Some(value),
             Err(fault) => {
-                self.refuse(path, fault.at, fault.problem);
+                self.report_problem(path, fault.at, fault.problem);
                 None
             }
         }
     }
 
-    fn note(&mut self, path: &str, at: usize) {
-        self.settings.origins.insert(path.to_owned(), (self.place)(at));
+    fn record_origin(&mut self, path: &str, offset: usize) {
+        self.settings.origins.insert(path.to_owned(), (self.place)(offset));
     }
 
-    fn refuse(&mut self, path: &str, at: usize, problem: String) {
-        self.problems.push(Problem { origin: (self.place)(at), key: path.to_owned(), problem });
+    fn report_problem(&mut self, path: &str, offset: usize, problem: String) {
+        self.problems.push(Problem { origin: (self.place)(offset), key: path.to_owned(), problem });
     }
 }

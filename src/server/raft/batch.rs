@@ -1,24 +1,27 @@
-//! Write batching on the leader: a first-in, first-out queue of commands, drained into frames. A frame is one entry of the log.
+//! Write batching on the leader. Commands wait in a FIFO queue and are drained into frames, each of which is one log
+//! entry.
 //!
 //! ```text
 //!   propose ─encode─> groups ──> queue ──drain ≤ 256 commands and 1 MiB, stamp──> raft.write(frame).with_leader(term)
-//!                                                                  answers, each group's to its caller <──┘
+//!                                                               results, sent to each group's caller <──┘
 //! ```
 //!
-//! 1. Commands that are proposed together become *groups*. A group is one buffer, one item of the queue and one answer, so its
-//!    commands share what these cost.
-//! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more than a
-//!    command in it. So the next frame goes once it is full, or has as many commands as are still in flight. One or two
-//!    callers never wait, and no timer holds anything back.
-//! 3. A frame is bounded in bytes, too: a follower must have synced it well before its append stream counts as stalled.
+//! 1. Commands that are proposed together form *groups*. A group uses one buffer, one queue item and one response, so
+//!    its commands share that overhead.
+//! 2. One task drains the queue while up to four earlier frames are in flight. An entry costs every replica far more
+//!    than a command within it, so the next frame is sent only when it is full or has as many commands as are still in
+//!    flight. One or two callers never wait, and there is no batching timer.
+//! 3. A frame's size in bytes is limited too, because a follower must sync it well before its append stream is
+//!    considered stalled.
 //!
-//! Invariants
-//! * A group stands in one frame, in the order in which it was proposed.
-//! * A frame is written only as the leader of the term it is stamped in.
-//! * A caller hears "absent" only where openraft refused the frame before it entered the log. A frame that was
-//!   discarded, or whose answer never came, is unknown: an openraft error after that point proves nothing.
-//! * A leader that has lost its quorum takes nothing on, and answers at once what it took on before: its callers may
-//!   find one that has a quorum long before their deadlines.
+//! # Invariants
+//! * A group is never split across frames, and its commands stay in the order in which they were proposed.
+//! * A frame is written only while this replica leads the term that the frame is stamped with.
+//! * A caller is told that its command had no effect only if the frame was rejected before it entered the log. If the
+//!   frame was discarded later, or no response arrived, the outcome is unknown, because an openraft error at that point
+//!   proves nothing.
+//! * A leader that has lost its quorum accepts no commands and immediately fails those in flight, so that their callers
+//!   can find a working leader well before their deadlines.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,63 +44,65 @@ use super::propose::{Committed, ProposeError, Proposed, unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
 use crate::{failpoint, ticks};
 
-/// Commands that may wait in the queue: above that callers are refused at once, instead of after their deadline.
+/// The maximum number of commands in the queue. Beyond it, callers are rejected immediately instead of timing out.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
-/// Bytes of commands in one frame: sent and synced in a fraction of the stall limit. A larger command goes alone.
+/// The maximum size of a frame's commands in bytes, chosen so that a frame is sent and synced well within the stall
+/// timeout. A larger command gets a frame to itself.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Bytes of one command; above that it is refused. Twice what the client port takes as one request, an eighth of what a
-/// peer takes as one message.
+/// The maximum size of one command in bytes. It is twice the size limit of a client request and an eighth of the size
+/// limit of a peer message.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
-/// Commands that go through the queue as one: a quarter of a frame, so that frames are filled well by groups of any size.
+/// The maximum number of commands in a group. It is a quarter of a frame, so that groups of any size fill frames well.
 const GROUP_COMMANDS_MAX: usize = FRAME_COMMANDS_MAX / 4;
-/// Bytes of a group, for the same reason. A larger command goes alone.
+/// The maximum size of a group in bytes, which is a quarter of a frame. A larger command gets a group to itself.
 const GROUP_BYTES_MAX: usize = FRAME_BYTES_MAX / 4;
-/// Frames of one term between openraft and their answers: one each that is being synced, replicated and applied, and one
-/// more so that none of these waits.
+/// The maximum number of frames in flight per term: one being synced, one being replicated, one being applied, and a
+/// spare so that no stage sits idle.
 const FRAMES_IN_FLIGHT_MAX: usize = 4;
-/// A frame's answer is awaited no longer than this, whatever its callers want: a deposed leader's may never come.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
+/// The longest time to wait for a frame's result, regardless of the callers' deadlines. A deposed leader may never get
+/// the result.
+const FRAME_RESULT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Commands on their way into a frame, together.
+/// A group of commands waiting in the queue to be put into a frame.
 struct QueueItem {
-    /// The commands, encoded where they were proposed.
+    /// The commands, already encoded by the task that proposed them.
     requests: EncodedRequests,
-    /// Propose them only in this term.
+    /// If set, the commands may only be proposed in this term.
     term: Option<u64>,
-    /// Not worth proposing after this.
+    /// The time after which the commands are rejected instead of proposed.
     deadline: Instant,
-    /// Where their answers go.
+    /// The caller that receives the results.
     answer: Caller,
-    /// Their part of [`QUEUE_COMMANDS_MAX`].
-    _room: OwnedSemaphorePermit,
+    /// The permits that count these commands against [`QUEUE_COMMANDS_MAX`].
+    _permits: OwnedSemaphorePermit,
 }
 
 type Queue = mpsc::UnboundedReceiver<QueueItem>;
 
-/// Who waits for a group: one answer per command, in their order.
+/// A caller that is waiting for the results of a group. It receives one result per command, in order.
 struct Caller {
     count: usize,
     answers: oneshot::Sender<Vec<Proposed>>,
 }
 
 impl Caller {
-    /// Answers each of its commands with this error. The caller may have gone.
+    /// Fails each of the caller's commands with `error`. Does nothing if the caller has stopped waiting.
     fn fail(self, error: &ProposeError) {
         let _ = self.answers.send(vec![Err(error.clone()); self.count]);
     }
 }
 
-/// The sending end of the queue.
+/// A handle for submitting commands to the leader's batching queue.
 #[derive(Clone)]
 pub struct Batcher {
     queue: mpsc::UnboundedSender<QueueItem>,
-    /// Bounds the queue: one permit for each command.
-    room: Arc<Semaphore>,
+    /// Limits the length of the queue, with one permit per command.
+    capacity: Arc<Semaphore>,
     metrics: RaftMetrics,
 }
 
 impl Batcher {
-    /// Starts the task that drains the queue. It ends when the last handle is dropped.
+    /// Spawns the task that drains the queue. The task exits when the last handle is dropped.
     pub fn start(raft: Raft, clock: Arc<Clock>, metrics: RaftMetrics) -> Batcher {
         let (sender, queue) = mpsc::unbounded_channel();
         let writer = FrameWriter { raft, clock, metrics: metrics.clone() };
@@ -106,20 +111,20 @@ impl Batcher {
     }
 
     fn new(queue: mpsc::UnboundedSender<QueueItem>, metrics: RaftMetrics) -> Batcher {
-        Batcher { queue, room: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
+        Batcher { queue, capacity: Arc::new(Semaphore::new(QUEUE_COMMANDS_MAX)), metrics }
     }
 
-    /// Queues `requests` in their order and waits for their answers until `deadline`.
+    /// Queues `requests` in order and waits until `deadline` for their results.
     pub async fn propose(&self, term: Option<u64>, requests: Vec<Request>, deadline: Instant) -> Vec<Proposed> {
         let parts = group(&requests);
         drop(requests);
         self.propose_parts(term, parts, deadline).await
     }
 
-    /// As [`Batcher::propose`], the requests of a frame in which a follower hands them on.
+    /// Like [`Batcher::propose`], but takes an encoded frame of requests that a follower has forwarded.
     ///
     /// # Errors
-    /// This replica does not understand them; nothing of them was proposed.
+    /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.
     pub async fn propose_frame(
         &self,
         term: Option<u64>,
@@ -142,8 +147,8 @@ impl Batcher {
                         answers.extend(part);
                         continue;
                     }
-                    Ok(Err(_)) => unknown("the replica stopped before the answer came"),
-                    Err(_) => unknown("the deadline passed before the answer came"),
+                    Ok(Err(_)) => unknown("the replica stopped before the result arrived"),
+                    Err(_) => unknown("the deadline passed before the result arrived"),
                 },
                 Err(error) => error,
             };
@@ -152,7 +157,8 @@ impl Batcher {
         answers
     }
 
-    /// Puts a part into the queue: how many commands it has, and where their answers come.
+    /// Adds `part` to the queue. Returns its number of commands, and either a receiver for their results or the reason
+    /// why it was rejected.
     fn enqueue(
         &self,
         part: Part,
@@ -166,22 +172,27 @@ impl Batcher {
             }
         };
         let count = requests.count();
-        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(count as u32) else {
+        let Ok(capacity) = Arc::clone(&self.capacity).try_acquire_many_owned(count as u32) else {
             return (count, Err(not_accepted("the leader's queue is full")));
         };
         let (answers, wait) = oneshot::channel();
-        let sent =
-            self.queue.send(QueueItem { requests, term, deadline, answer: Caller { count, answers }, _room: room });
+        let sent = self.queue.send(QueueItem {
+            requests,
+            term,
+            deadline,
+            answer: Caller { count, answers },
+            _permits: capacity,
+        });
         (count, sent.map(|()| wait).map_err(|_| not_accepted("the replica is stopping")))
     }
 }
 
-/// What becomes of commands that are proposed together, in their order.
+/// A consecutive part of the commands that were proposed together.
 #[derive(Debug, PartialEq)]
 enum Part {
-    /// They go through the queue as one.
+    /// Commands that go through the queue as one item.
     Group(EncodedRequests),
-    /// One command of so many bytes, which is more than any may have.
+    /// A single command that exceeds [`COMMAND_BYTES_MAX`], with its size in bytes.
     TooLarge(usize),
 }
 
@@ -194,17 +205,17 @@ impl Part {
     }
 }
 
-/// Encodes requests in groups; a large one goes alone.
+/// Encodes `requests` and splits them into groups. A large request gets a group to itself.
 fn group(requests: &[Request]) -> Vec<Part> {
     let mut parts = Vec::with_capacity(requests.len().div_ceil(GROUP_COMMANDS_MAX));
     let mut group = EncodedRequests::default();
-    for (at, request) in requests.iter().enumerate() {
+    for (index, request) in requests.iter().enumerate() {
         if group.count() == 0 {
-            group = EncodedRequests::with_room((requests.len() - at).min(GROUP_COMMANDS_MAX));
+            group = EncodedRequests::with_room((requests.len() - index).min(GROUP_COMMANDS_MAX));
         }
         let size = group.push(request);
-        let outgrown = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
-        if outgrown || size > COMMAND_BYTES_MAX {
+        let is_group_too_large = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
+        if is_group_too_large || size > COMMAND_BYTES_MAX {
             let last = group.pop(size);
             if group.count() > 0 {
                 parts.push(Part::Group(std::mem::take(&mut group)));
@@ -225,11 +236,12 @@ fn group(requests: &[Request]) -> Vec<Part> {
     parts
 }
 
-/// The requests that a follower hands on in a frame, as its bytes have them where they are one group. They are decoded all the
-/// same: what is in the log every replica must understand, or it stops.
+/// Splits a frame forwarded by a follower into groups, reusing its bytes if it fits into one group.
+///
+/// The frame is decoded even then, because a replica stops if it finds an entry in the log that it cannot decode.
 ///
 /// # Errors
-/// This replica does not understand them.
+/// Fails if this replica cannot decode the frame.
 fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     let requests = Frame::decode(frame)?.requests;
     let fits =
@@ -238,7 +250,7 @@ fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
 }
 
-/// What the draining task works with.
+/// The handles that the batching task needs to write frames.
 struct FrameWriter {
     raft: Raft,
     clock: Arc<Clock>,
@@ -246,70 +258,76 @@ struct FrameWriter {
 }
 
 async fn run(writer: FrameWriter, mut queue: Queue) {
-    let mut places = Places::new();
+    let mut slots = FrameSlots::new();
     let mut gathered: VecDeque<QueueItem> = VecDeque::with_capacity(FRAME_COMMANDS_MAX);
     loop {
         if gathered.is_empty() {
             let Some(item) = queue.recv().await else { return };
             gathered.push_back(item);
         }
-        let Some(place) = places.next(&writer.clock, &mut queue, &mut gathered).await else {
-            // Earlier frames may keep their places until another leader has decided on them.
-            gathered.drain(..).for_each(|item| refuse(item.answer));
+        let Some(slot) = slots.next(&writer.clock, &mut queue, &mut gathered).await else {
+            // Reject the commands now, because earlier frames may hold their slots until a new leader decides their
+            // fate.
+            gathered.drain(..).for_each(|item| reject_as_not_leader(item.answer));
             continue;
         };
         let frame = next_frame(&mut gathered, |item| (item.requests.count(), item.requests.size()));
-        send(&writer, frame, place).await;
+        send(&writer, frame, slot).await;
     }
 }
 
-/// The places of frames under way. Each term has its own: openraft answers those of an earlier one in its own time, and a
-/// leader that is elected again must not wait for that.
-struct Places {
+/// Limits the number of frames in flight. Each term has its own slots, because openraft may take a long time to resolve
+/// the frames of an earlier term, and a re-elected leader must not wait for them.
+struct FrameSlots {
     term: Option<u64>,
     pipeline: Arc<Pipeline>,
-    /// When to look whether this replica still leads.
-    looks: Interval,
+    /// The interval at which a waiting task checks whether this replica is still the leader.
+    leadership_checks: Interval,
 }
 
-/// The frames of a term that are under way.
+/// Tracks the frames in flight for one term.
 #[derive(Default)]
 struct Pipeline {
-    load: Mutex<Load>,
-    /// Notified when one has ended.
+    load: Mutex<InFlight>,
+    /// Notified when a frame completes and releases its slot.
     freed: Notify,
 }
 
 #[derive(Default)]
-struct Load {
+struct InFlight {
     frames: usize,
     commands: usize,
 }
 
-/// Why a frame cannot go yet.
+/// The reason why a frame cannot be sent yet.
 #[derive(Debug, PartialEq, Eq)]
-enum Lack {
-    /// All places are taken.
-    Place,
-    /// It has fewer commands than are under way.
-    Commands,
+enum WaitReason {
+    /// All slots for frames in flight are taken.
+    NoFreeSlot,
+    /// The frame has fewer commands than are already in flight.
+    TooFewCommands,
 }
 
-/// A frame's place, until it is answered.
-struct Place {
+/// A guard that counts a frame as in flight until it is dropped.
+struct FrameSlot {
     pipeline: Arc<Pipeline>,
     commands: usize,
 }
 
-impl Places {
-    /// All free. Needs a tokio runtime.
+impl FrameSlots {
+    /// Creates the slots, all of them free. Must be called within a tokio runtime.
     fn new() -> Self {
-        Self { term: None, pipeline: Arc::default(), looks: ticks::every(TICK) }
+        Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::every(TICK) }
     }
 
-    /// A place for what is gathered, once there is enough of it; gathers meanwhile. `None` where this replica does not lead, or
-    /// leads without a quorum.
-    async fn next(&mut self, clock: &Clock, queue: &mut Queue, gathered: &mut VecDeque<QueueItem>) -> Option<Place> {
+    /// Moves items from `queue` into `gathered` until a frame may be sent, and returns a slot for it. Returns `None` if
+    /// this replica is not the leader or has lost its quorum.
+    async fn next(
+        &mut self,
+        clock: &Clock,
+        queue: &mut Queue,
+        gathered: &mut VecDeque<QueueItem>,
+    ) -> Option<FrameSlot> {
         loop {
             let term = clock.leads_in().filter(|_| !clock.has_lost_quorum())?;
             if self.term != Some(term) {
@@ -322,37 +340,37 @@ impl Places {
                 commands += item.requests.count();
                 gathered.push_back(item);
             }
-            let lack = match Pipeline::enter(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
-                Ok(place) => return Some(place),
-                Err(lack) => lack,
+            let reason = match Pipeline::try_acquire_slot(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
+                Ok(slot) => return Some(slot),
+                Err(reason) => reason,
             };
             tokio::select! {
                 biased;
                 () = self.pipeline.freed.notified() => {}
-                Some(item) = queue.recv(), if lack == Lack::Commands => gathered.push_back(item),
-                _ = self.looks.tick() => {}
+                Some(item) = queue.recv(), if reason == WaitReason::TooFewCommands => gathered.push_back(item),
+                _ = self.leadership_checks.tick() => {}
             }
         }
     }
 }
 
 impl Pipeline {
-    /// A place for a frame of so many commands.
-    fn enter(pipeline: &Arc<Self>, commands: usize) -> Result<Place, Lack> {
+    /// Takes a slot for a frame with the given number of commands, or returns the reason why the frame must wait.
+    fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, WaitReason> {
         let mut load = pipeline.load.lock();
         if load.frames == FRAMES_IN_FLIGHT_MAX {
-            return Err(Lack::Place);
+            return Err(WaitReason::NoFreeSlot);
         }
         if commands < load.commands.min(FRAME_COMMANDS_MAX) {
-            return Err(Lack::Commands);
+            return Err(WaitReason::TooFewCommands);
         }
         load.frames += 1;
         load.commands += commands;
-        Ok(Place { pipeline: Arc::clone(pipeline), commands })
+        Ok(FrameSlot { pipeline: Arc::clone(pipeline), commands })
     }
 }
 
-impl Drop for Place {
+impl Drop for FrameSlot {
     fn drop(&mut self) {
         let mut load = self.pipeline.load.lock();
         load.frames -= 1;
@@ -362,17 +380,18 @@ impl Drop for Place {
     }
 }
 
-/// Answers a caller that this replica cannot take its commands on.
-fn refuse(caller: Caller) {
+/// Tells `caller` that this replica is not a leader that can accept its commands.
+fn reject_as_not_leader(caller: Caller) {
     caller.fail(&ProposeError::NoLeader { hint: None });
 }
 
-/// Takes what fits into one frame, at least one. `size` returns commands and bytes.
+/// Removes and returns as many items as fit into one frame, but at least one. `size` returns an item's number of
+/// commands and bytes.
 fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
     let (mut count, mut commands, mut bytes) = (0, 0, 0);
     for item in gathered.iter() {
-        let (more, larger) = size(item);
-        (commands, bytes) = (commands + more, bytes + larger);
+        let (item_commands, item_bytes) = size(item);
+        (commands, bytes) = (commands + item_commands, bytes + item_bytes);
         if count > 0 && (commands > FRAME_COMMANDS_MAX || bytes > FRAME_BYTES_MAX) {
             break;
         }
@@ -381,18 +400,18 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
     gathered.drain(..count).collect()
 }
 
-/// Stamps the items that are still wanted in the current term and hands their frame to openraft.
-async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
+/// Rejects items that have expired or belong to another term, stamps the rest as one frame, and submits it to openraft.
+async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
     let (mut requests, mut answers) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
     for item in items {
-        // A caller that is gone, or late, is spared the work: nothing of it is in the log.
+        // Skip commands whose deadline has passed. They never enter the log.
         if item.deadline <= now {
             item.answer.fail(&not_accepted("the deadline passed while the command waited for the leader"));
         } else if term.is_none() || item.term.is_some_and(|wanted| Some(wanted) != term) {
-            refuse(item.answer);
+            reject_as_not_leader(item.answer);
         } else {
             requests.push(item.requests);
             answers.push(item.answer);
@@ -411,43 +430,43 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, place: Place) {
     let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
     failpoint::hit("propose.before_write");
     let write = raft.write(Payload::from(frame)).with_leader(CommittedLeaderId::new(term)).responder(responder);
-    let began = Instant::now();
+    let started = Instant::now();
     if let Err(fatal) = write.await {
         return fail_all(answers, &unknown(&format!("the replica has stopped: {fatal}")));
     }
     let (clock, commit_seconds) = (Arc::clone(clock), metrics.commit_seconds.clone());
     tokio::spawn(async move {
-        let mut response = std::pin::pin!(tokio::time::timeout(ANSWER_WAIT_MAX, response));
+        let mut response = std::pin::pin!(tokio::time::timeout(FRAME_RESULT_TIMEOUT, response));
         let (response, answers) = tokio::select! {
             biased;
             response = &mut response => (response, Some(answers)),
             () = lost_quorum(&clock) => {
                 fail_all(answers, &unknown("the leader has lost its quorum"));
-                // The frame is still openraft's, and keeps its place.
+                // The frame keeps its slot until openraft resolves it.
                 (response.await, None)
             }
         };
         let response = response.ok().and_then(Result::ok);
-        drop(place);
+        drop(slot);
         if matches!(response, Some(Ok(_))) {
-            commit_seconds.observe(began.elapsed().as_secs_f64());
+            commit_seconds.observe(started.elapsed().as_secs_f64());
         }
         finish(&clock, term, stamp, response, answers);
     });
 }
 
-/// Resolves when this replica leads without a quorum.
+/// Waits until this replica is a leader that has lost its quorum.
 async fn lost_quorum(clock: &Clock) {
-    let mut looks = tokio::time::interval(TICK);
+    let mut leadership_checks = tokio::time::interval(TICK);
     loop {
-        looks.tick().await;
+        leadership_checks.tick().await;
         if clock.has_lost_quorum() {
             return;
         }
     }
 }
 
-/// Gives each caller that still waits its part of what became of the frame.
+/// Sends the outcome of a frame to the callers that are still waiting for it.
 fn finish(
     clock: &Clock,
     term: u64,
@@ -470,31 +489,31 @@ fn finish(
             ProposeError::NoLeader { hint: None }
         }
         Some(Err(error)) => unknown(&format!("the entry was not applied here: {error}")),
-        None => unknown("the log did not answer"),
+        None => unknown("the Raft log returned no result for the entry"),
     };
     fail_all(callers.unwrap_or_default(), &error);
 }
 
-/// Answers all commands of these callers with this error.
+/// Fails all commands of `callers` with `error`.
 fn fail_all(callers: Vec<Caller>, error: &ProposeError) {
     callers.into_iter().for_each(|caller| caller.fail(error));
 }
 
 fn deliver(answer: Answer, callers: Vec<Caller>) {
     let commands: usize = callers.iter().map(|caller| caller.count).sum();
-    assert_eq!(answer.results.len(), commands, "apply answers every command of a frame");
+    assert_eq!(answer.results.len(), commands, "applying a frame returns one result per command");
     let (revision, term, repeated) = (Revision(answer.revision), answer.term, answer.repeated);
     let mut committed = (0..).zip(answer.results).map(|(ordinal, result)| {
         let first = repeated.get(&ordinal).copied();
         Ok(Committed { revision, term, ordinal, result, first })
     });
     for caller in callers {
-        // A caller that has gone does not hear it.
+        // The send fails only if the caller has stopped waiting.
         let _ = caller.answers.send(committed.by_ref().take(caller.count).collect());
     }
 }
 
-/// The wall clock in milliseconds since 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

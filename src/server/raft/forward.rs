@@ -1,7 +1,5 @@
-//! Calls to other replicas beside proposals: the leader's revision for a read, relayed heartbeats, and every member's status.
-//! Each goes one hop, never more.
-//!
-//! Never here: openraft's messages (`net::client`).
+//! Calls to other replicas, other than proposals: fetching the leader's revision for a read, relaying heartbeats, and
+//! querying the status of members. No call is forwarded more than one hop.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,28 +20,30 @@ use super::types::Member;
 use super::view::ReadError;
 use crate::raft_runtime::run_blocking;
 
-/// A replica that does not say how it stands within this time counts as unreachable.
+/// The timeout for a status request. A replica that takes longer is considered unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Asks the leader, which may be this replica, for a revision to read at. Where another takes its place meanwhile, that one
-    /// is asked: a host that has fallen silent answers nothing, and under accounts renewals wait for this answer.
-    pub(super) async fn ask_leader(&self, patience: Duration) -> ReadConfirmation {
-        let deadline = Instant::now() + patience;
+    /// Asks the leader, which may be this replica, for the revision at which a linearizable read can be served.
+    ///
+    /// If the leader changes during the call, the new leader is asked. An unreachable host never responds, and lease
+    /// renewals wait for this result when accounts are required.
+    pub(super) async fn ask_leader(&self, timeout: Duration) -> ReadConfirmation {
+        let deadline = Instant::now() + timeout;
         let no_leader = || ReadError::NoLeader { hint: self.hint() };
         loop {
             let leader = match self.leader_location(deadline).await.ok_or_else(no_leader)? {
                 LeaderLocation::Here => return self.confirm_as_leader(deadline).await,
                 LeaderLocation::Elsewhere(leader) => leader,
             };
-            let (mut client, caller) = self.reach(leader.id.0).map_err(|_| no_leader())?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+            let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
             let call = client.read_index(peer::ReadIndexRequest { caller: Some(caller), timeout_ms });
             let mut leadership = self.leadership();
             let replaced = async { leadership.wait_for(|now| now.leader.as_ref() != Some(&leader)).await.is_ok() };
             tokio::select! {
-                answer = tokio::time::timeout_at(deadline.into(), call) => match answer {
+                result = tokio::time::timeout_at(deadline.into(), call) => match result {
                     Ok(Ok(response)) => {
                         let response = response.into_inner();
                         return Ok((Revision(response.revision), response.term));
@@ -57,10 +57,10 @@ impl Node {
         }
     }
 
-    /// Tells the leader what this replica heard from agents and which calls it holds open.
+    /// Relays to the leader the agent heartbeats that this replica received and the waiting calls that it holds open.
     ///
     /// # Errors
-    /// [`ReadError`] where no leader took it.
+    /// Returns [`ReadError`] if no leader accepted the request.
     pub async fn relay(
         &self,
         beats: Vec<peer::RelayedBeat>,
@@ -75,7 +75,7 @@ impl Node {
             }
             LeaderLocation::Elsewhere(leader) => leader,
         };
-        let (mut client, caller) = self.reach(leader.id.0).map_err(|_| no_leader())?;
+        let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
         let call = client.relay(peer::RelayRequest { caller: Some(caller), beats, waiting });
         match tokio::time::timeout_at(deadline.into(), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -84,12 +84,12 @@ impl Node {
         }
     }
 
-    /// Takes what `from` relays, if this replica leads.
+    /// Handles a request relayed by the replica `from`. Fails unless this replica is a leader with a quorum.
     pub(super) fn relayed(&self, from: ReplicaId, request: peer::RelayRequest) -> Result<peer::RelayResponse, Status> {
         let Some(term) = self.inner.clock.leads_in().filter(|_| self.inner.clock.has_quorum()) else {
             return Err(Status::unavailable("this replica is not a leader in contact with a majority"));
         };
-        // It looks through all sessions at times.
+        // This may block, because it occasionally scans all sessions.
         let taken = run_blocking(|| self.inner.relay.relayed(from, term, request));
         let mut response =
             taken.ok_or_else(|| Status::unavailable("this replica has just become the leader and is not ready yet"))?;
@@ -100,7 +100,7 @@ impl Node {
         Ok(response)
     }
 
-    /// How every member stands, this replica included.
+    /// Returns the status of every member, including this replica.
     pub async fn cluster(&self) -> Vec<(ReplicaId, Member, Result<peer::StatusResponse, String>)> {
         let members = self.inner.parties.members();
         let all = join_all(members.into_iter().map(|(id, member)| async move {
@@ -108,38 +108,39 @@ impl Node {
             (ReplicaId(id), member, status)
         }))
         .await;
-        self.settle_clocks();
+        self.compare_wall_clocks();
         self.inner.wall_clocks.all_asked();
         all
     }
 
-    fn settle_clocks(&self) {
+    fn compare_wall_clocks(&self) {
         let voters = self.voters().into_iter().map(|id| id.0).collect();
         self.inner.wall_clocks.settle(&voters, wall_ms(), Instant::now());
     }
 
-    /// Whether the other voters could go on without this one: a majority of all answers, and none of it has been `stalled` for long.
+    /// Returns `true` if the cluster can continue without this replica: the other voters that respond and have been
+    /// stalled for less than `stalled` form a majority of all voters.
     pub(crate) async fn is_dispensable(&self, stalled: Duration) -> bool {
         let voters = self.voters();
         let others = voters.iter().filter(|id| **id != self.replica_id());
-        let answers = join_all(others.map(|id| self.status_of(id.0))).await;
-        let works = |status: &peer::StatusResponse| Duration::from_millis(status.stalled_ms) < stalled;
-        answers.iter().flatten().filter(|status| works(status)).count() > voters.len() / 2
+        let statuses = join_all(others.map(|id| self.status_of(id.0))).await;
+        let is_healthy = |status: &peer::StatusResponse| Duration::from_millis(status.stalled_ms) < stalled;
+        statuses.iter().flatten().filter(|status| is_healthy(status)).count() > voters.len() / 2
     }
 
     /// Asks another member for its status.
     pub(super) async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
-        let (mut client, caller) = self.reach(id)?;
-        let (asked, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
-        let status = answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
-        self.inner.wall_clocks.note(id, status.wall_unix_ms, asked, Instant::now());
-        // Not only once the slowest has answered.
-        self.settle_clocks();
+        let (mut client, caller) = self.peer_client(id)?;
+        let (sent_at, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
+        let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
+        self.inner.wall_clocks.note(id, status.wall_unix_ms, sent_at, Instant::now());
+        // Update the clock comparison now, without waiting for the slowest member to respond.
+        self.compare_wall_clocks();
         Ok(status)
     }
 
-    /// How this replica stands, as its peers hear it.
+    /// Returns the status that this replica reports to its peers.
     pub(super) fn own_status(&self) -> peer::StatusResponse {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let (applied, digest) = run_blocking(|| self.inner.shared.standing());
@@ -167,7 +168,7 @@ impl Node {
         }
     }
 
-    pub(super) fn reach(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
+    pub(super) fn peer_client(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
         let member = self.inner.parties.member(id).ok_or_else(|| format!("replica {id} is not a member"))?;
         let client = self.inner.channels.client(&member.peer, Purpose::Node).map_err(|error| error.to_string())?;
         Ok((client, self.inner.parties.caller(id, Some(&member))))

@@ -1,51 +1,54 @@
-//! A look through RocksDB's log files before RocksDB reads them.
+//! Scans RocksDB's log files for a kind of corruption that would make RocksDB hang.
 //!
-//! RocksDB 11.8.1 never returns from opening a database if a record of its write-ahead log or manifest carries one of the
-//! types that only recycled log files have (`Reader::ReadPhysicalRecord` answers "bad record" without going on, and
-//! `ReadRecord` asks again, for ever). A single flipped bit makes such a type of an ordinary one. We never recycle log
-//! files, so such a record is damage, and a replica must say so and stop instead of hanging. Both of its databases are
-//! looked at, and each checkpoint of the state.
+//! RocksDB 11.8.1 never finishes opening a database if a record in its write-ahead log or manifest has one of the types
+//! reserved for recycled log files. `Reader::ReadPhysicalRecord` returns "bad record" without advancing, and
+//! `ReadRecord` retries forever. A single flipped bit can turn an ordinary type into such a type. Remuda never recycles
+//! log files, so such a record is always corrupt, and the replica must report it and stop instead of hanging. Both of a
+//! replica's databases are scanned, as is each checkpoint of the state.
 //!
 //! ```text
 //! file    blocks of 32 KiB, each: record · record · … · less than 7 bytes of padding
 //! record  crc32c u32 · length u16 · type u8 · data
 //! ```
 //!
-//! The walk from header to header is RocksDB's, with its rule that a length that leaves the block, an all-zero header, or a wrong
-//! checksum ends the block.
-//!
-//! Never here: any other judgement. A torn tail is no damage.
+//! The scan follows RocksDB's rules: a length that exceeds the block, an all-zero header or a wrong checksum ends the
+//! block. No other problem is reported here, and a torn tail is not considered corruption.
 
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-const BLOCK: usize = 32 << 10;
-const HEADER: usize = 7;
+const BLOCK_BYTES: usize = 32 << 10;
+const HEADER_BYTES: usize = 7;
 
-/// A record that hangs RocksDB.
+/// A corrupt log record that would make RocksDB hang.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HangingRecord {
-    /// The database's file.
+    /// The database file that contains the record.
     pub file: PathBuf,
-    /// Where the record begins.
+    /// The byte offset of the record in the file.
     pub offset: u64,
-    /// Its type, by RocksDB's numbers.
+    /// The record type, as numbered by RocksDB.
     pub kind: u8,
 }
 
 impl fmt::Display for HangingRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let HangingRecord { file, offset, kind } = self;
-        write!(f, "{} is damaged at offset {offset}: a record of type {kind} was never written", file.display())
+        write!(
+            f,
+            "{} is damaged at offset {offset}: found a record of type {kind}, which Remuda never writes",
+            file.display()
+        )
     }
 }
 
-/// Looks through all log files of the database in `folder`; returns the first record that RocksDB would not survive.
-pub(super) fn find_hanging(folder: &Path) -> io::Result<Option<HangingRecord>> {
+/// Scans all log and manifest files of the database in `directory`, and returns the first record that would make
+/// RocksDB hang.
+pub(super) fn find_hanging(directory: &Path) -> io::Result<Option<HangingRecord>> {
     let mut files = Vec::new();
-    for item in fs::read_dir(folder)? {
+    for item in fs::read_dir(directory)? {
         let path = item?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         if name.ends_with(".log") || name.starts_with("MANIFEST-") {
@@ -62,47 +65,49 @@ pub(super) fn find_hanging(folder: &Path) -> io::Result<Option<HangingRecord>> {
 }
 
 fn scan(mut file: impl Read) -> io::Result<Option<(u64, u8)>> {
-    let mut block = Vec::with_capacity(BLOCK);
-    let mut begin = 0;
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut block_start = 0;
     loop {
         block.clear();
-        let length = file.by_ref().take(BLOCK as u64).read_to_end(&mut block)?;
-        if let Some((at, kind)) = scan_block(&block) {
-            return Ok(Some((begin + at as u64, kind)));
+        let length = file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        if let Some((offset, kind)) = scan_block(&block) {
+            return Ok(Some((block_start + offset as u64, kind)));
         }
-        if length < BLOCK {
+        if length < BLOCK_BYTES {
             return Ok(None);
         }
-        begin += BLOCK as u64;
+        block_start += BLOCK_BYTES as u64;
     }
 }
 
 fn scan_block(block: &[u8]) -> Option<(usize, u8)> {
-    let mut at = 0;
-    while let Some(&[_, _, _, _, low, high, kind]) = block.get(at..).and_then(|rest| rest.first_chunk::<HEADER>()) {
+    let mut offset = 0;
+    while let Some(&[_, _, _, _, low, high, kind]) =
+        block.get(offset..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>())
+    {
         if is_recycled(kind) {
-            return Some((at, kind));
+            return Some((offset, kind));
         }
         let length = usize::from(u16::from_le_bytes([low, high]));
         if kind == 0 && length == 0 {
             return None;
         }
-        let end = at + HEADER + length;
-        if block[at..at + 4] != masked_crc32c(block.get(at + 6..end)?) {
+        let end = offset + HEADER_BYTES + length;
+        if block[offset..offset + 4] != masked_crc32c(block.get(offset + 6..end)?) {
             return None;
         }
-        at = end;
+        offset = end;
     }
     None
 }
 
-/// As RocksDB writes it, so that a sum over bytes with a sum in them is no trivial one.
+/// Computes RocksDB's masked CRC32C. The mask keeps the checksum meaningful for data that itself contains checksums.
 fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
     crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes()
 }
 
-/// Full, first, middle and last fragments of recycled files, their timestamp sizes, and what they say of their
-/// predecessor (RocksDB's `log_format.h`).
+/// Returns `true` for the record types that only recycled log files use: full, first, middle and last fragments,
+/// timestamp sizes, and predecessor information. See RocksDB's `log_format.h`.
 fn is_recycled(kind: u8) -> bool {
     matches!(kind, 5..=8 | 11 | 131)
 }
@@ -117,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_types_of_recycled_files_and_no_others() {
+    fn detects_only_recycled_record_types() {
         for kind in 0..=u8::MAX {
             let file = [record(1, 300), record(kind, 20), record(4, 9)].concat();
             let found = scan(&file[..]).unwrap();
@@ -127,18 +132,18 @@ mod tests {
     }
 
     #[test]
-    fn walks_block_by_block() {
-        let mut file = record(2, (BLOCK - HEADER) as u16);
+    fn scans_across_block_boundaries() {
+        let mut file = record(2, (BLOCK_BYTES - HEADER_BYTES) as u16);
         file.extend(record(4, 100));
         let end = file.len() as u64;
         file.extend(record(6, 1));
         assert_eq!(scan(&file[..]).unwrap(), Some((end, 6)));
-        let padded = [record(1, (BLOCK - HEADER - 6) as u16), vec![5; 6], record(1, 50)].concat();
+        let padded = [record(1, (BLOCK_BYTES - HEADER_BYTES - 6) as u16), vec![5; 6], record(1, 50)].concat();
         assert_eq!(scan(&padded[..]).unwrap(), None, "padding is no record");
     }
 
     #[test]
-    fn a_torn_or_zeroed_tail_is_nothing() {
+    fn ignores_torn_or_zeroed_tail() {
         let file = [record(1, 300), record(1, 200)].concat();
         for length in 0..file.len() {
             assert_eq!(scan(&file[..length]).unwrap(), None, "cut to {length}");

@@ -1,19 +1,21 @@
-//! How much of the log is given up: what a snapshot covers, but for what the settings keep and what followers still need.
+//! Decides how much of the log to purge: everything that a snapshot covers, except for the entries that the settings
+//! retain and those that followers still need.
 //!
 //! ```text
-//!   ─ given up ─┬─ kept for a follower ─┬─ kept always ─┬─ in no snapshot yet ─>
+//!   ─── purged ─┬─ kept for a follower ─┬─ kept always ─┬─ in no snapshot yet ─>
 //!               │                       │               └ the newest snapshot
 //!               │                       └ `raft.log_keep_entries` before it
-//!               └ the snapshot that the follower is sent
+//!               └ the snapshot that is being sent to the follower
 //! ```
-//! A follower that has installed a snapshot needs what the log has after it. While a large state is sent and installed, further
-//! snapshots are built. If the log went with each, the follower would be sent one after the other and never catch up. openraft
-//! can only keep a fixed number of entries, so it purges at the driver's word alone.
 //!
-//! Invariants
-//! * What is kept for a follower goes after `KEPT_FOR`, and when the disk gets low (`guard.rs`): some followers never come.
+//! A follower that has installed a snapshot needs the log entries after it. More snapshots are built while a large
+//! state is being sent and installed. If each one purged the log, the follower would be sent one snapshot after another
+//! and never catch up. openraft can only retain a fixed number of entries, so it purges only when the driver tells it
+//! to.
 //!
-//! Never here: deleting entries (`log`), sending snapshots (`net`).
+//! # Invariants
+//! * Entries retained for a follower are released after `FOLLOWER_RETENTION`, or when disk space runs low (`guard.rs`),
+//!   because some followers never catch up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,61 +25,65 @@ use parking_lot::Mutex;
 
 use super::types::ReplicaId;
 
-/// The log is kept for a follower so long, from when its snapshot is sent: more than a large state takes on a slow link.
-const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
+/// How long the log is retained for a follower, from the start of its snapshot transfer. This is longer than a large
+/// state takes on a slow link.
+const FOLLOWER_RETENTION: Duration = Duration::from_secs(30 * 60);
 
-/// Decides how much of the log is given up.
+/// Decides how much of the Raft log can be purged.
 #[derive(Debug)]
 pub struct PurgePolicy {
-    /// Entries that are kept though a snapshot covers them.
+    /// The number of entries to retain even though a snapshot covers them.
     keep: u64,
     followers: Mutex<Followers>,
 }
 
 #[derive(Debug, Default)]
 struct Followers {
-    /// Where the log ended at the last look.
+    /// The index of the last log entry at the previous check.
     last_log: u64,
-    /// How many snapshots were sent. Numbers them.
+    /// The number of snapshot transfers started so far. It provides their ids.
     sent: u64,
     catching_up: BTreeMap<u64, CatchUp>,
 }
 
-/// A follower that is sent a snapshot, or has just installed it.
+/// A follower that is receiving a snapshot, or is catching up after installing one.
 #[derive(Debug)]
 struct CatchUp {
     follower: ReplicaId,
-    /// The last entry that the snapshot covers.
+    /// The index of the last entry that the snapshot covers.
     covered: u64,
     since: Instant,
-    /// The follower has caught up with this entry; `None` before it has installed the snapshot.
-    goal: Option<u64>,
+    /// The index at which the follower counts as caught up, or `None` until it has installed the snapshot.
+    target_index: Option<u64>,
 }
 
 impl CatchUp {
     fn needs_log(&self, acknowledged: impl Fn(ReplicaId) -> Option<u64>, now: Instant) -> bool {
-        let is_behind = self.goal.is_none_or(|goal| acknowledged(self.follower).is_some_and(|has| has < goal));
-        is_behind && now.saturating_duration_since(self.since) < KEPT_FOR
+        let is_behind = self
+            .target_index
+            .is_none_or(|target_index| acknowledged(self.follower).is_some_and(|matched| matched < target_index));
+        is_behind && now.saturating_duration_since(self.since) < FOLLOWER_RETENTION
     }
 }
 
 impl PurgePolicy {
-    /// Nobody is sent a snapshot yet. `keep`: `raft.log_keep_entries`.
+    /// Creates a policy that always retains `keep` entries before the snapshot (`raft.log_keep_entries`).
     pub fn new(keep: u64) -> PurgePolicy {
         PurgePolicy { keep, followers: Mutex::default() }
     }
 
-    /// `follower` is sent the snapshot that covers the log up to this entry.
+    /// Records that `follower` is being sent a snapshot that covers the log up to the index `covered`.
     pub fn begin(self: &Arc<Self>, follower: ReplicaId, covered: u64) -> SnapshotTransfer {
         let mut followers = self.followers.lock();
         followers.sent += 1;
         let number = followers.sent;
-        followers.catching_up.insert(number, CatchUp { follower, covered, since: Instant::now(), goal: None });
+        followers.catching_up.insert(number, CatchUp { follower, covered, since: Instant::now(), target_index: None });
         SnapshotTransfer { policy: Arc::clone(self), number }
     }
 
-    /// The last entry that may be given up, where the newest snapshot covers the log up to `covered`. `acknowledged` says what
-    /// a follower has; `None` for one that does not follow this replica.
+    /// Returns the highest index that may be purged, given that the newest snapshot covers the log up to `covered`.
+    ///
+    /// `acknowledged` returns a follower's last acknowledged index, or `None` if it does not follow this replica.
     pub fn last_given_up(
         &self,
         covered: u64,
@@ -87,18 +93,19 @@ impl PurgePolicy {
     ) -> u64 {
         let mut followers = self.followers.lock();
         followers.last_log = last_log;
-        followers.catching_up.retain(|_, one| one.needs_log(&acknowledged, now));
-        let needed = followers.catching_up.values().map(|one| one.covered).min();
+        followers.catching_up.retain(|_, catch_up| catch_up.needs_log(&acknowledged, now));
+        let needed = followers.catching_up.values().map(|catch_up| catch_up.covered).min();
         covered.saturating_sub(self.keep).min(needed.unwrap_or(u64::MAX))
     }
 
-    /// Keeps nothing more for those who are catching up now: there is no room for it.
+    /// Stops retaining entries for the followers that are currently catching up, to free disk space.
     pub fn forget_followers(&self) {
         self.followers.lock().catching_up.clear();
     }
 }
 
-/// A snapshot on its way. Where it is dropped before it was installed, nothing more is kept for it.
+/// A guard for a snapshot transfer in progress. Dropping it before the snapshot is installed releases the entries
+/// retained for it.
 #[derive(Debug)]
 pub struct SnapshotTransfer {
     policy: Arc<PurgePolicy>,
@@ -106,12 +113,13 @@ pub struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    /// The follower has installed it, and needs what the log has by now.
+    /// Records that the follower has installed the snapshot. Entries are retained until it reaches the current end of
+    /// the log.
     pub fn installed(self) {
         let mut followers = self.policy.followers.lock();
         let last_log = followers.last_log;
-        if let Some(one) = followers.catching_up.get_mut(&self.number) {
-            one.goal = Some(last_log.max(one.covered));
+        if let Some(catch_up) = followers.catching_up.get_mut(&self.number) {
+            catch_up.target_index = Some(last_log.max(catch_up.covered));
         }
     }
 }
@@ -119,7 +127,7 @@ impl SnapshotTransfer {
 impl Drop for SnapshotTransfer {
     fn drop(&mut self) {
         let mut followers = self.policy.followers.lock();
-        if followers.catching_up.get(&self.number).is_some_and(|one| one.goal.is_none()) {
+        if followers.catching_up.get(&self.number).is_some_and(|catch_up| catch_up.target_index.is_none()) {
             followers.catching_up.remove(&self.number);
         }
     }
@@ -131,8 +139,8 @@ mod tests {
 
     const NEWCOMER: ReplicaId = 1_042;
 
-    /// Ten entries are kept. The follower is sent the snapshot of 700.
-    fn sending() -> (Arc<PurgePolicy>, SnapshotTransfer) {
+    /// Creates a policy that retains ten entries, and starts sending a snapshot at index 700.
+    fn policy_with_transfer() -> (Arc<PurgePolicy>, SnapshotTransfer) {
         let policy = Arc::new(PurgePolicy::new(10));
         assert_eq!(policy.last_given_up(700, 720, |_| None, Instant::now()), 690);
         let transfer = policy.begin(NEWCOMER, 700);
@@ -140,45 +148,49 @@ mod tests {
     }
 
     #[test]
-    fn the_log_after_a_snapshot_is_kept_until_its_follower_has_caught_up() {
-        let (policy, transfer) = sending();
+    fn retains_log_until_follower_has_caught_up() {
+        let (policy, transfer) = policy_with_transfer();
         let now = Instant::now();
-        let given_up = |covered, last_log, has: u64| {
-            policy.last_given_up(covered, last_log, |id| (id == NEWCOMER).then_some(has), now)
+        let purge_limit = |covered, last_log, matched: u64| {
+            policy.last_given_up(covered, last_log, |id| (id == NEWCOMER).then_some(matched), now)
         };
-        assert_eq!(given_up(1_500, 1_510, 0), 700, "it is on its way");
+        assert_eq!(purge_limit(1_500, 1_510, 0), 700, "it is on its way");
         transfer.installed();
-        assert_eq!(given_up(1_600, 1_650, 700), 700);
-        assert_eq!(given_up(1_700, 1_710, 1_509), 700, "it lacks an entry of when it had installed it");
-        assert_eq!(given_up(1_700, 1_710, 1_510), 1_690);
-        assert_eq!(given_up(1_800, 1_810, 0), 1_790, "it is a follower like any other");
+        assert_eq!(purge_limit(1_600, 1_650, 700), 700);
+        assert_eq!(
+            purge_limit(1_700, 1_710, 1_509),
+            700,
+            "the follower still lacks an entry from before the installation"
+        );
+        assert_eq!(purge_limit(1_700, 1_710, 1_510), 1_690);
+        assert_eq!(purge_limit(1_800, 1_810, 0), 1_790, "it is a follower like any other");
     }
 
     #[test]
-    fn the_follower_that_is_furthest_behind_counts() {
-        let (policy, first) = sending();
+    fn retains_log_for_the_slowest_follower() {
+        let (policy, first) = policy_with_transfer();
         let second = policy.begin(NEWCOMER + 1, 900);
-        let given_up = || policy.last_given_up(1_500, 1_510, |_| Some(0), Instant::now());
-        assert_eq!(given_up(), 700);
+        let purge_limit = || policy.last_given_up(1_500, 1_510, |_| Some(0), Instant::now());
+        assert_eq!(purge_limit(), 700);
         drop(first);
-        assert_eq!(given_up(), 900, "the first transfer has failed");
+        assert_eq!(purge_limit(), 900, "the first transfer has failed");
         drop(second);
-        assert_eq!(given_up(), 1_490);
+        assert_eq!(purge_limit(), 1_490);
     }
 
     #[test]
-    fn nothing_is_kept_for_a_follower_that_does_not_come() {
-        let given_up = |policy: &PurgePolicy, now| policy.last_given_up(1_500, 1_510, |_| Some(700), now);
-        let (policy, late) = sending();
+    fn releases_log_if_follower_never_catches_up() {
+        let purge_limit = |policy: &PurgePolicy, now| policy.last_given_up(1_500, 1_510, |_| Some(700), now);
+        let (policy, late) = policy_with_transfer();
         let began = Instant::now();
-        assert_eq!(given_up(&policy, began + KEPT_FOR / 2), 700);
-        assert_eq!(given_up(&policy, began + KEPT_FOR), 1_490);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION / 2), 700);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION), 1_490);
         late.installed();
-        assert_eq!(given_up(&policy, began), 1_490, "it is sent another snapshot");
-        let (policy, _transfer) = sending();
+        assert_eq!(purge_limit(&policy, began), 1_490, "it is sent another snapshot");
+        let (policy, _transfer) = policy_with_transfer();
         policy.forget_followers();
-        assert_eq!(given_up(&policy, began), 1_490, "the disk is low");
-        let (policy, removed) = sending();
+        assert_eq!(purge_limit(&policy, began), 1_490, "the disk is low");
+        let (policy, removed) = policy_with_transfer();
         removed.installed();
         assert_eq!(policy.last_given_up(1_500, 1_510, |_| None, began), 1_490, "it is no follower any more");
     }

@@ -1,15 +1,14 @@
-//! Opens the data folder, and finds out what the replica is with it.
+//! Opens the data directory at startup and determines the replica's role in the cluster. The decision itself is made in
+//! `bootstrap`.
 //!
 //! ```text
-//!   take the folder ──> open log and state ─┬─> decide ──> a member, or the one that forms the cluster
-//!         ^             ask the others ─────┘    │ └─ nothing to decide yet: ask again
-//!         └── make it anew, with another number or empty ──┘
+//!   lock the directory ──> open log and state ─┬─> decide ──> a member, or the founder that initializes the cluster
+//!         ^                ask the peers ──────┘    │ └─ no decision yet: ask again
+//!         └── recreate it, empty or with a new id ──┘
 //! ```
 //!
-//! Invariants
-//! * A folder is replaced only after its databases are closed.
-//!
-//! Never here: the decision (`bootstrap`).
+//! # Invariants
+//! * A directory is replaced only after its databases have been closed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +23,7 @@ use remuda_registry::{Command, Frame};
 use tokio::sync::mpsc;
 
 use super::bootstrap::{Decision, Founders, Memory, decide};
-use super::data_dir::{DataDir, DataDirError, find_foreign};
+use super::data_dir::{DataDir, DataDirError, find_inaccessible_file};
 use super::introduction::{Answers, Introduction, ask_around};
 use super::log::{LogOptions, LogStore};
 use super::net::addresses::has_leader;
@@ -36,13 +35,13 @@ use super::state::folder::Folder;
 use super::state::shared::{Mark, cluster_of};
 use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 
-/// Pause between the first rounds: replicas that are started together find each other soon, and the first election
-/// waits for that.
-const ROUND_MIN: Duration = Duration::from_millis(25);
-/// The pause doubles up to this.
-const ROUND_MAX: Duration = Duration::from_secs(1);
+/// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
+/// to find each other.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
+/// The upper limit for the delay between rounds, which doubles each time.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The opened data folder.
+/// A data directory whose log and state have been opened.
 pub(super) struct OpenData {
     pub(super) folder: DataDir,
     pub(super) log: LogStore,
@@ -50,8 +49,8 @@ pub(super) struct OpenData {
 }
 
 impl OpenData {
-    /// What it has of the cluster; `None` if it is empty.
-    async fn memory(&self) -> Option<Memory> {
+    /// Returns a summary of the stored Raft state, or `None` if the replica is empty.
+    async fn stored_summary(&self) -> Option<Memory> {
         if self.log.is_empty() {
             return None;
         }
@@ -68,20 +67,20 @@ impl OpenData {
     }
 }
 
-/// The cluster's id; empty if there is none yet. Before the first snapshot the state on disk may lack it, and the log begins
-/// with the command that sets it.
+/// Returns the cluster id, or an empty string if there is none yet. Before the first snapshot, the state on disk may
+/// lack the id, so the start of the log is searched for the bootstrap command.
 async fn find_cluster(log: &LogStore, shared: &Shared) -> String {
     let known = shared.read(cluster_of);
     if !known.is_empty() {
         return known;
     }
     let mut reader = log.clone().get_log_reader().await;
-    // If it cannot be read, openraft says so next.
+    // A read error can be ignored here, because openraft reports it right afterward.
     let entries = reader.limited_get_log_entries(0, u64::MAX).await.unwrap_or_default();
     entries.iter().find_map(find_bootstrap).unwrap_or_default()
 }
 
-/// The cluster's id, if this entry has the command that sets it.
+/// Returns the cluster id if `entry` contains the bootstrap command.
 fn find_bootstrap(entry: &Entry) -> Option<String> {
     let EntryPayload::Normal(payload) = &entry.payload else { return None };
     let frame = Frame::decode(payload.bytes()).ok()?;
@@ -91,7 +90,7 @@ fn find_bootstrap(entry: &Entry) -> Option<String> {
     })
 }
 
-/// The newest members. The log may have later ones than the state on disk.
+/// Returns the latest membership. The log may hold a later one than the state on disk.
 async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
     let (mut members, mut next) = (shared.membership(), shared.standing().0.0);
     let mut reader = log.clone().get_log_reader().await;
@@ -108,22 +107,23 @@ async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
     members
 }
 
-/// What a replica needs to find its role.
-pub(super) struct Search<'a> {
+/// The inputs needed to determine a starting replica's role.
+pub(super) struct RoleResolver<'a> {
     pub(super) settings: &'a NodeSettings,
     pub(super) hooks: &'a Hooks,
     pub(super) marks: &'a mpsc::UnboundedSender<Mark>,
     pub(super) founders: &'a Founders,
-    /// What the peer port says of this replica.
+    /// The identity that the peer service reports for this replica.
     pub(super) me: &'a ArcSwap<Introduction>,
     pub(super) channels: &'a Channels,
 }
 
-impl Search<'_> {
-    /// Returns the folder once the replica may run with it, and the members if it is to initialize the cluster.
+impl RoleResolver<'_> {
+    /// Waits until the replica may run, and returns its opened data. Also returns the initial members if this replica
+    /// must initialize the cluster.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// See [`StartError`].
     pub(super) async fn find_role(
         &self,
         mut folder: DataDir,
@@ -132,30 +132,32 @@ impl Search<'_> {
             let identity = folder.identity;
             self.introduce(Introduction { identity, ..self.introduction() });
             let me = self.introduction();
-            let (opened, mut answers) = tokio::join!(self.open(folder), ask_around(&me, self.places(), self.channels));
+            let (opened, mut answers) =
+                tokio::join!(self.open(folder), ask_around(&me, self.endpoints(), self.channels));
             let opened = opened?;
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
             }
-            let memory = opened.memory().await;
-            let cluster = memory.as_ref().map_or_else(String::new, |memory| memory.cluster.clone());
+            let stored_summary = opened.stored_summary().await;
+            let cluster =
+                stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
-            self.introduce(Introduction { cluster, empty: memory.is_none(), removed, ..me });
+            self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
-            let (mut logged, mut pause) = (String::new(), ROUND_MIN);
+            let (mut logged, mut pause) = (String::new(), RETRY_DELAY_MIN);
             folder = loop {
-                match decide(&self.introduction(), memory.as_ref(), &founders, &answers) {
+                match decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers) {
                     Decision::Continue => return Ok((opened, None)),
                     Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
                     Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
                     Decision::Join(id) | Decision::Initialize(id, _) => {
-                        break remake(opened, move |folder| folder.renumber(id)).await?;
+                        break recreate_data_dir(opened, move |folder| folder.renumber(id)).await?;
                     }
                     Decision::StartAnew(reason) => {
-                        tracing::warn!(reason, "REPLICA_REMOVED: this replica starts anew, as an empty one");
+                        tracing::warn!(reason, "REPLICA_REMOVED: this replica moves its data aside and starts empty");
                         let configured = self.settings.replica_id.map(|id| id.0);
-                        break remake(opened, move |folder| folder.start_anew(configured)).await?;
+                        break recreate_data_dir(opened, move |folder| folder.start_anew(configured)).await?;
                     }
                     Decision::Duplicated(endpoint) => {
                         return Err(StartError::Duplicated { replica: identity.replica, endpoint });
@@ -164,14 +166,14 @@ impl Search<'_> {
                         if reason != logged {
                             tracing::info!(%reason, "waiting to become a member");
                             logged.clone_from(&reason);
-                            // Another change may follow soon.
-                            pause = ROUND_MIN;
+                            // Reset the backoff, because one change is often followed by another.
+                            pause = RETRY_DELAY_MIN;
                         }
                         self.hooks.progress.send_replace(reason);
                         self.introduce(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
-                        pause = ROUND_MAX.min(pause * 2);
-                        answers = ask_around(&self.introduction(), self.places(), self.channels).await;
+                        pause = RETRY_DELAY_MAX.min(pause * 2);
+                        answers = ask_around(&self.introduction(), self.endpoints(), self.channels).await;
                     }
                 }
             };
@@ -186,19 +188,21 @@ impl Search<'_> {
         self.me.store(Arc::new(me));
     }
 
-    /// Where others may be. A replica that does not know its number looks for itself as well.
-    fn places(&self) -> impl Iterator<Item = String> {
+    /// Returns the peer endpoints to ask. If this replica does not know its id, its own endpoint is included so that it
+    /// can recognize itself.
+    fn endpoints(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
         self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned()
     }
 
-    /// Asks the members that the data names: all replicas of the settings may have been replaced.
+    /// Asks the members recorded in the data, because all replicas in the settings may have been replaced.
     async fn ask_members(&self, me: &Introduction, opened: &OpenData, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);
-        let places = others.map(|(_, member)| member.peer.clone()).filter(|place| !answers.contains_key(place));
-        let places: Vec<String> = places.collect();
-        answers.extend(ask_around(me, places, self.channels).await);
+        let endpoints =
+            others.map(|(_, member)| member.peer.clone()).filter(|endpoint| !answers.contains_key(endpoint));
+        let endpoints: Vec<String> = endpoints.collect();
+        answers.extend(ask_around(me, endpoints, self.channels).await);
     }
 
     async fn open(&self, folder: DataDir) -> Result<OpenData, StartError> {
@@ -212,24 +216,24 @@ impl Search<'_> {
             shared.entry_digests.store(entry_digests, Ordering::Relaxed);
             Ok(OpenData { folder, log, shared })
         };
-        // RocksDB says so only in words.
+        // RocksDB reports a permission error only in the message text.
         let is_denied = |error: &StartError| error.to_string().contains("Permission denied");
-        blocking(work).await.map_err(|error| match find_foreign(&root).filter(|_| is_denied(&error)) {
+        blocking(work).await.map_err(|error| match find_inaccessible_file(&root).filter(|_| is_denied(&error)) {
             Some(foreign) => foreign.into(),
             None => error,
         })
     }
 }
 
-/// Closes what is open and makes the folder anew.
-async fn remake(
+/// Closes the databases and recreates the data directory with `make`.
+async fn recreate_data_dir(
     opened: OpenData,
     make: impl FnOnce(DataDir) -> Result<DataDir, DataDirError> + Send + 'static,
 ) -> Result<DataDir, StartError> {
     blocking(move || make(opened.close()).map_err(StartError::from)).await
 }
 
-/// Does `work` where it may wait for the disk.
+/// Runs `work` on a thread that may block on disk I/O.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
@@ -250,7 +254,7 @@ mod tests {
     use crate::raft::types::{Payload, log_id};
 
     #[tokio::test]
-    async fn the_cluster_is_known_though_only_the_log_has_it() {
+    async fn finds_cluster_id_in_unapplied_log() {
         let (_guard, mut log, _machine, shared) = fresh();
         assert_eq!(find_cluster(&log, &shared).await, "", "it is empty");
         let bootstrap = Bootstrap { cluster: "build-farm".into(), unix_ms: 1, voters: BTreeSet::new() };
@@ -259,7 +263,7 @@ mod tests {
         let payload = EntryPayload::Normal(Payload::from(frame.encode()));
         let entries = [blank(1, 1), Entry { log_id: log_id(1, 2), payload }, blank(2, 3)];
         log.append(entries, IOFlushed::noop()).await.unwrap();
-        // As after a crash nothing of it was applied.
+        // Nothing has been applied to the state, as after a crash.
         assert_eq!(find_cluster(&log, &shared).await, "build-farm");
     }
 }

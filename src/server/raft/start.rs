@@ -1,14 +1,12 @@
-//! Starts a node: folder, peer port, its role in the cluster, Raft.
+//! Starts a Raft node: locks the data directory, opens the peer port, determines the replica's role and runs Raft.
 //!
 //! ```text
-//!   take the folder ── serve Identify ── open log and state, find its role (`role`) ── build Raft ── serve all ── run
+//!   lock the directory ── serve Identify ── open log and state, find the role (`role`) ── build Raft ── serve all ── run
 //! ```
 //!
-//! Invariants
-//! * Nothing but `Identify` is answered before Raft is built, and Raft is not built before this replica knows that it
-//!   may be.
-//!
-//! Never here: clients' ports.
+//! # Invariants
+//! * Only `Identify` is served before Raft is built, and Raft is built only once this replica knows that it may take
+//!   part.
 
 use std::io;
 use std::net::SocketAddr;
@@ -42,7 +40,7 @@ use super::node::{Inner, Node, Slot};
 use super::purge::PurgePolicy;
 use super::quorum::Answers;
 use super::read::{ReadIndex, ask_quorum};
-use super::role::{OpenData, Search, blocking};
+use super::role::{OpenData, RoleResolver, blocking};
 use super::settings::{NodeSettings, openraft_config};
 use super::state::StateMachine;
 use super::state::shared::{Mark, cluster_of};
@@ -52,64 +50,66 @@ use super::wall_clocks::WallClocks;
 use super::{driver, failover, read};
 use crate::failpoint;
 
-/// Time between two pings on a silent connection, which is dropped if it is dead.
-const PING_EVERY: Duration = Duration::from_secs(30);
+/// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the node calls.
+/// The callbacks through which the node informs the rest of the server.
 #[derive(Clone)]
 pub struct Hooks {
-    /// Gets applied entries.
+    /// Receives each applied entry.
     pub sink: Arc<dyn Sink>,
-    /// Gets what followers relay.
+    /// Receives the heartbeats and waiting calls that followers relay.
     pub relay: Arc<dyn RelaySink>,
-    /// Shows what the start waits for.
+    /// Receives a description of what the startup is currently waiting for.
     pub progress: watch::Sender<String>,
 }
 
-/// Why a replica did not start.
+/// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The log does not open.
+    /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] super::log::OpenError),
-    /// The state does not open.
+    /// The state database cannot be opened.
     #[error("cannot open the state database: {0}")]
     State(io::Error),
-    /// The peer port cannot be used.
+    /// The replica cannot listen on its peer port.
     #[error("cannot listen on {address} (listen.peer): {error}")]
     Listen {
-        /// Which.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
-    /// Another process has the same data.
+    /// Another process is running with a copy of this replica's data.
     #[error(
-        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data folders is a \
+        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data directories is a \
          copy of the other, and both would vote"
     )]
     Duplicated {
-        /// This replica.
+        /// This replica's id.
         replica: ReplicaId,
-        /// Where the other process is.
+        /// The peer endpoint of the other process.
         endpoint: String,
     },
-    /// The cluster went on without this replica.
-    #[error("REPLICA_REMOVED: {0}. At its next start it sets its data aside, and waits until it is added")]
+    /// This replica has been removed from the cluster.
+    #[error(
+        "REPLICA_REMOVED: {0}. At its next start, this replica moves its data aside and waits until it is added again"
+    )]
     Removed(String),
-    /// The settings do not fit together.
+    /// The Raft settings are inconsistent.
     #[error("settings: {0}")]
     Settings(String),
-    /// openraft does not start.
+    /// openraft failed to start.
     #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
 impl StartError {
-    /// Whether what the replica has stored is damaged.
+    /// Returns `true` if the replica's stored data is damaged.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Folder(error) => matches!(error, DataDirError::Damaged(_)),
@@ -121,12 +121,14 @@ impl StartError {
 }
 
 impl Node {
-    /// Starts a replica and returns once it is a member of a cluster that exists. Waits for its peers as long as it
-    /// takes; dropping the future ends the start. `marks` gets this replica's digests. `start_guards` is called before
-    /// Raft runs, since the start writes to the log and applies entries.
+    /// Starts a replica and returns once it is a member of a bootstrapped cluster. It waits for its peers indefinitely,
+    /// and dropping the future cancels the start.
+    ///
+    /// `marks` receives this replica's state digests. `start_guards` is called before Raft runs, because the startup
+    /// itself writes to the log and applies entries.
     ///
     /// # Errors
-    /// [`StartError`]. The process should then end.
+    /// Returns [`StartError`], after which the process should exit.
     pub async fn start(
         settings: NodeSettings,
         hooks: Hooks,
@@ -136,7 +138,7 @@ impl Node {
         let address = settings.peer_listen;
         let listener = TcpListener::bind(address).await.map_err(|error| StartError::Listen { address, error })?;
         let config = openraft_config(&settings).map_err(|error| StartError::Settings(error.to_string()))?;
-        let folder = take_folder(&settings).await?;
+        let folder = open_data_dir(&settings).await?;
         let me = Arc::new(ArcSwap::from_pointee(Introduction {
             identity: folder.identity,
             cluster: String::new(),
@@ -150,11 +152,11 @@ impl Node {
         let slot = Slot::default();
         let (stop_serving, stopping) = mpsc::channel(1);
         let service = Service::new(Arc::clone(&me), Arc::clone(&slot));
-        let server = Server { stop: Some(stop_serving.clone()) };
+        let server = PeerServerGuard { stop: Some(stop_serving.clone()) };
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
         let founders = founders(&settings);
-        let search = Search {
+        let resolver = RoleResolver {
             settings: &settings,
             hooks: &hooks,
             marks: &marks,
@@ -162,7 +164,7 @@ impl Node {
             me: &me,
             channels: &channels,
         };
-        let (opened, members) = search.find_role(folder).await?;
+        let (opened, members) = resolver.find_role(folder).await?;
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
         let parties = Arc::new(Parties::new(me.identity, PeerAddresses::new(&me, founders.endpoints)));
@@ -172,10 +174,10 @@ impl Node {
         node.raft().run();
         node.learn_members().await?;
         *slot.write() = Some(node.clone());
-        server.keep();
+        server.disarm();
         tokio::spawn(driver::run(node.clone()));
         tokio::spawn(failover::run(node.clone(), settings.timing));
-        tokio::spawn(addresses::search(node.clone()));
+        tokio::spawn(addresses::run_discovery(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
         if let Some(members) = members {
             failpoint::hit("bootstrap.before_initialize");
@@ -186,7 +188,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Reads the members, whose calls this replica answers, from the log: the state on disk may be older.
+    /// Loads the members whose calls this replica accepts. They are read from the log, because the state on disk may be
+    /// older.
     async fn learn_members(&self) -> Result<(), StartError> {
         let effective = self.raft().with_raft_state(|state| state.membership_state.effective().membership().clone());
         let effective = effective.await.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -194,13 +197,13 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until the bootstrap command is applied here.
+    /// Waits until this replica has applied the bootstrap command.
     async fn await_cluster(&self, progress: &watch::Sender<String>) -> Result<(), StartError> {
         progress.send_replace("waiting for the cluster's first entries".to_owned());
         let mut applied = self.applied();
         while self.read_blocking(|state| state.cluster().is_none()) {
             tokio::select! {
-                // The sender lives as long as the node, which is held here.
+                // This cannot fail, because the sender lives as long as the node.
                 _ = applied.changed() => {}
                 reason = self.stopped() => return Err(match reason {
                     StopReason::Removed(reason) => StartError::Removed(reason),
@@ -213,27 +216,27 @@ impl Node {
     }
 }
 
-/// Ends the peer port when a start fails or is dropped.
-struct Server {
+/// A guard that shuts down the peer service if the start fails or is cancelled.
+struct PeerServerGuard {
     stop: Option<mpsc::Sender<()>>,
 }
 
-impl Server {
-    fn keep(mut self) {
+impl PeerServerGuard {
+    fn disarm(mut self) {
         self.stop = None;
     }
 }
 
-impl Drop for Server {
+impl Drop for PeerServerGuard {
     fn drop(&mut self) {
         if let Some(stop) = &self.stop {
-            // It may have ended by itself.
+            // The server may already have exited.
             let _ = stop.try_send(());
         }
     }
 }
 
-async fn take_folder(settings: &NodeSettings) -> Result<DataDir, StartError> {
+async fn open_data_dir(settings: &NodeSettings) -> Result<DataDir, StartError> {
     let (data_dir, configured) = (settings.data_dir.clone(), settings.replica_id.map(|id| id.0));
     blocking(move || DataDir::open(&data_dir, configured).map_err(StartError::from)).await
 }
@@ -280,7 +283,7 @@ async fn build(
     let raft = Raft::build(identity.replica, config, network, opened.log, machine).await;
     let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
     let asked = (raft.clone(), Arc::clone(&answers));
-    let confirms = ReadIndex::start(move || {
+    let quorum_confirmations = ReadIndex::start(move || {
         let (raft, answers) = asked.clone();
         Box::pin(async move { ask_quorum(&raft, &answers).await })
     });
@@ -301,7 +304,7 @@ async fn build(
         transport: settings.transport.clone(),
         introduction,
         reconciler: Reconciler::default(),
-        confirms,
+        quorum_confirmations,
         reads: OnceLock::new(),
         cluster: OnceLock::new(),
         relay: Arc::clone(&hooks.relay),
@@ -319,7 +322,7 @@ async fn build(
         let inner = weak.upgrade();
         Box::pin(async move {
             let inner = inner.ok_or(super::ReadError::Stopping)?;
-            Node { inner }.ask_leader(read::ROUND_MAX).await
+            Node { inner }.ask_leader(read::CONFIRMATION_TIMEOUT).await
         })
     });
     assert!(node.inner.reads.set(reads).is_ok(), "set here only");
@@ -333,13 +336,13 @@ pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, m
     let server = tonic::transport::Server::builder()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
-        .http2_keepalive_interval(Some(PING_EVERY))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)
         .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), async move {
             stopping.recv().await;
         });
-    // Raft has stopped by then, and every append stream with it, so connections end quickly.
+    // Raft and its append streams have stopped before the shutdown signal, so the connections close quickly.
     if let Err(error) = server.await {
         tracing::error!(%error, "the peer port failed");
     }

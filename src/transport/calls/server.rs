@@ -1,18 +1,19 @@
-//! Many calls over one gRPC stream: the serving half. Replicas use it for clients, for agents and for followers.
+//! The server side of multiplexing many calls over one gRPC stream. Replicas use it to serve clients, agents and
+//! followers.
 //!
-//! Calls run as futures of the stream, without tasks or timers of their own, and only while the transport asks for the next
-//! answers. So a caller that does not read answers is not read either, and a dropped stream drops the calls that wait.
+//! Calls run as futures within the stream, without their own tasks or timers, and make progress only while the
+//! transport polls for responses. A caller that does not read its responses therefore stops being read, and dropping
+//! the stream drops its waiting calls.
 //!
 //! ```text
-//!   messages ──start──> calls under way ──> answers ─┐
-//!       ^                     └─> calls that wait ───┴─> all that are ready, in one message
-//!       └─ read while fewer calls than the bound are under way
+//!   messages ──start──> calls in flight ──> responses ─┐
+//!       ^                     └─> waiting calls ───────┴─> all that are ready, in one message
+//!       └─ read while the number of calls in flight is below the limit
 //! ```
 //!
-//! Invariants
-//! * A stream ends by itself only after all calls that it read were answered. So its status concerns only later ones.
-//!
-//! Never here: what a call means.
+//! # Invariants
+//! * A stream ends on its own only after responding to every call that it has read. Its final status therefore applies
+//!   only to later calls.
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, FuturesUnordered};
@@ -21,54 +22,55 @@ use tonic::Status;
 
 use super::MESSAGE_BYTES;
 
-/// Bytes of an answer's tag and length within its message.
-const ANSWER_HEADER: usize = 6;
+/// The overhead in bytes of one response within a message, for its field tag and length.
+const RESPONSE_OVERHEAD_BYTES: usize = 6;
 
 /// Handles the calls of one stream.
 pub trait Handler: Send + 'static {
-    /// No further message is read while so many calls are under way.
+    /// The number of calls in flight at which the stream stops reading messages.
     const UNDER_WAY_MAX: usize;
-    /// A message of calls, or the error of reading one.
+    /// An incoming message with a batch of calls, or the error from reading one.
     type Request: Send + 'static;
-    /// The answer to one call.
+    /// The response to a single call.
     type Answer: Send + 'static;
-    /// A message of answers.
+    /// An outgoing message with a batch of responses.
     type Response: Send + 'static;
-    /// Why a stream ends early.
+    /// The error that ends a stream early.
     type Failure: Send + 'static;
 
-    /// Starts the calls of a message. Their futures together answer each of them once.
+    /// Starts the calls in `request`. Together, the returned futures must respond to each call exactly once.
     ///
     /// # Errors
-    /// Nothing more is to be read. `None` where the caller is gone.
+    /// An error stops the stream from reading further messages. It is `None` if the caller has disconnected.
     fn start(&mut self, request: Self::Request) -> Result<Counted<Self::Answer>, Option<Self::Failure>>;
 
-    /// The encoded size of an answer.
+    /// Returns the encoded size of `answer` in bytes.
     fn size(answer: &Self::Answer) -> usize;
 
-    /// A message of these answers.
+    /// Builds an outgoing message from `answers`.
     fn response(&self, answers: Vec<Self::Answer>) -> Self::Response;
 
-    /// The status with which the stream ends.
+    /// Converts `failure` to the status with which the stream ends.
     fn status(&self, failure: Self::Failure) -> Status;
 }
 
-/// Calls under way.
+/// The futures of calls that have been started.
 pub type Started<A> = Vec<BoxFuture<'static, CallAnswers<A>>>;
 
-/// How many calls a message has, and their futures.
+/// The number of calls in a message, and their futures.
 pub type Counted<A> = (usize, Started<A>);
 
-/// The answers to calls that were under way together.
+/// The outcome of a group of calls that were started together.
 pub struct CallAnswers<A> {
-    /// One for each call that has ended.
+    /// The responses of the calls that have completed.
     pub answers: Vec<A>,
-    /// One for each call that waits. These don't count as under way: the calls that they wait for must get through.
+    /// The futures of the calls that are waiting for something. They do not count as in flight, because the calls that
+    /// they wait for must still be read.
     pub waiting: Vec<BoxFuture<'static, A>>,
 }
 
 impl<A> CallAnswers<A> {
-    /// The answer to a single call.
+    /// Wraps the response to a single call.
     pub fn one(answer: A) -> Self {
         Self { answers: vec![answer], waiting: Vec::new() }
     }
@@ -85,7 +87,7 @@ pub fn serve<H: Handler>(
         requests: Some(requests.boxed()),
         closing: closing.boxed(),
         calls: 0,
-        under_way: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
         waiting: FuturesUnordered::new(),
         ready: Vec::new(),
         failure: None,
@@ -95,37 +97,37 @@ pub fn serve<H: Handler>(
 
 struct OpenStream<H: Handler> {
     handler: H,
-    /// `None` once nothing more is read.
+    /// The incoming messages, or `None` once the stream has stopped reading.
     requests: Option<BoxStream<'static, H::Request>>,
     closing: BoxFuture<'static, H::Failure>,
-    /// Calls in `under_way`.
+    /// The number of calls in `in_flight`.
     calls: usize,
-    under_way: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
     waiting: FuturesUnordered<BoxFuture<'static, H::Answer>>,
-    /// Answers for the next message.
+    /// The responses that are ready for the next message.
     ready: Vec<H::Answer>,
-    /// Why nothing more is read, unless the caller ended the stream.
+    /// The reason why the stream stopped reading, unless the caller ended it.
     failure: Option<H::Failure>,
 }
 
 impl<H: Handler> OpenStream<H> {
-    /// The next answers; `None` at the end.
+    /// Returns the next message of responses, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Result<H::Response, Status>> {
         while self.ready.is_empty() {
             let is_open = self.requests.is_some();
-            if !is_open && self.under_way.is_empty() && self.waiting.is_empty() {
+            if !is_open && self.in_flight.is_empty() && self.waiting.is_empty() {
                 return self.failure.take().map(|failure| Err(self.handler.status(failure)));
             }
             let read = async { self.requests.as_mut()?.next().await };
             tokio::select! {
                 biased;
-                Some(ended) = self.under_way.next() => self.take(ended),
+                Some(ended) = self.in_flight.next() => self.take(ended),
                 Some(answer) = self.waiting.next() => self.ready.push(answer),
                 request = read, if is_open && self.calls < H::UNDER_WAY_MAX => self.start(request),
                 failure = &mut self.closing, if is_open => (self.requests, self.failure) = (None, Some(failure)),
             }
         }
-        let answers = self.gather();
+        let answers = self.take_ready_responses();
         Some(Ok(self.handler.response(answers)))
     }
 
@@ -133,7 +135,7 @@ impl<H: Handler> OpenStream<H> {
         match request.ok_or(None).and_then(|request| self.handler.start(request)) {
             Ok((calls, started)) => {
                 self.calls += calls;
-                self.under_way.extend(started);
+                self.in_flight.extend(started);
             }
             Err(failure) => (self.requests, self.failure) = (None, failure),
         }
@@ -149,17 +151,17 @@ impl<H: Handler> OpenStream<H> {
         }
     }
 
-    /// All answers that are ready, as far as they fit into a message; at least one.
-    fn gather(&mut self) -> Vec<H::Answer> {
+    /// Takes as many ready responses as fit into one message, but at least one.
+    fn take_ready_responses(&mut self) -> Vec<H::Answer> {
         let (mut count, mut bytes) = (0, 0);
         loop {
             if let Some(answer) = self.ready.get(count) {
-                bytes += H::size(answer) + ANSWER_HEADER;
+                bytes += H::size(answer) + RESPONSE_OVERHEAD_BYTES;
                 if bytes > MESSAGE_BYTES && count > 0 {
                     break;
                 }
                 count += 1;
-            } else if let Some(Some(ended)) = self.under_way.next().now_or_never() {
+            } else if let Some(Some(ended)) = self.in_flight.next().now_or_never() {
                 self.take(ended);
             } else if let Some(Some(answer)) = self.waiting.next().now_or_never() {
                 self.ready.push(answer);
@@ -180,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// A call is answered with the size of its answer, once that is sent. An empty message is refused.
+    /// A test handler whose calls respond with the size that is sent to them. It rejects empty messages.
     struct Sizes;
 
     impl Handler for Sizes {
@@ -214,27 +216,27 @@ mod tests {
         call
     }
 
-    /// What a stream gives without waiting.
-    fn given(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
+    /// Returns the messages that `stream` yields without waiting.
+    fn ready_messages(stream: &mut BoxStream<'static, Result<Vec<usize>, Status>>) -> Vec<Result<Vec<usize>, String>> {
         let next = || Some(stream.next().now_or_never()??.map_err(|status| status.message().to_owned()));
         std::iter::from_fn(next).collect()
     }
 
     #[test]
-    fn answers_leave_together_as_far_as_they_fit() {
+    fn batches_responses_up_to_the_message_size() {
         let (half, large) = (MESSAGE_BYTES / 2, 2 * MESSAGE_BYTES);
         let calls = [1, half, half, large, 2, 3].map(answered).into();
         let mut stream = serve(Sizes, stream::iter([calls]), pending());
-        assert_eq!(given(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
+        assert_eq!(ready_messages(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
     }
 
     #[test]
-    fn no_message_is_read_while_too_many_calls_are_under_way() {
+    fn stops_reading_while_too_many_calls_are_in_flight() {
         let ((first, one), (_second, two)) = (oneshot::channel(), oneshot::channel());
         let mut stream = serve(Sizes, stream::iter([vec![one, two], vec![answered(3)]]), pending());
-        assert_eq!(given(&mut stream), []);
+        assert_eq!(ready_messages(&mut stream), []);
         first.send(1).unwrap();
-        assert_eq!(given(&mut stream), [Ok(vec![1]), Ok(vec![3])]);
+        assert_eq!(ready_messages(&mut stream), [Ok(vec![1]), Ok(vec![3])]);
     }
 
     #[test]
@@ -243,9 +245,9 @@ mod tests {
             let (answer, call) = oneshot::channel();
             let requests = stream::iter([vec![call]]).chain(stream::iter(more)).chain(stream::pending());
             let mut stream = serve(Sizes, requests, ready("closing"));
-            assert_eq!(given(&mut stream), []);
+            assert_eq!(ready_messages(&mut stream), []);
             answer.send(1).unwrap();
-            assert_eq!(given(&mut stream), [Ok(vec![1]), Err(why.to_owned())]);
+            assert_eq!(ready_messages(&mut stream), [Ok(vec![1]), Err(why.to_owned())]);
         }
     }
 }

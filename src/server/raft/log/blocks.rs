@@ -1,15 +1,13 @@
-//! A file that is written from front to back in whole blocks, past the system's page cache where the file system allows that.
+//! A fixed-length file that is written sequentially in whole blocks, with direct I/O if the file system supports it.
 //!
-//! A write that goes straight to the disk leaves its sync little to do: both take a fifth less time than with the page cache
-//! between, and half as much of a processor's. The file keeps its length.
+//! A direct write leaves little for the following sync to do. Together they take a fifth less time and half as much CPU
+//! as they do through the page cache.
 //!
-//! Debug builds, which the chaos harness runs, write through the page cache all the same: its power cuts take only what is there, and
-//! so they show a sync that was left out.
+//! Debug builds, which the chaos harness runs, use the page cache anyway. The harness simulates a power failure by
+//! dropping unsynced cached data, which is how it detects a missing sync.
 //!
-//! Invariants
-//! * What was written before in the block that a write begins in is written again with it, as it was.
-//!
-//! Never here: what the bytes mean.
+//! # Invariants
+//! * When a write starts in the middle of a block, the block's earlier content is rewritten unchanged.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,69 +16,70 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The largest unit that disks ask for.
-pub(super) const BLOCK: usize = 4096;
+/// The alignment for direct I/O, in bytes. It is the largest that disks require.
+pub(super) const BLOCK_BYTES: usize = 4096;
 
-/// The open file.
+/// A file that is written sequentially in aligned blocks.
 #[derive(Debug)]
 pub(super) struct BlockFile {
     file: File,
-    /// Where the block begins that the next write goes into.
-    at: u64,
-    /// So much of it is written already.
+    /// The file offset of the block in which the next write starts.
+    offset: u64,
+    /// The number of bytes already written to the current block.
     written: usize,
     memory: AlignedMemory,
 }
 
 impl BlockFile {
-    /// Opens a file of at least one block. The next write goes to its beginning.
+    /// Opens an existing file that is at least one block long. The next write goes to offset 0.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         Self::open_with(path, if cfg!(debug_assertions) { OFlags::empty() } else { OFlags::DIRECT })
     }
 
     fn open_with(path: &Path, flags: OFlags) -> io::Result<Self> {
-        let mut memory = AlignedMemory::new(BLOCK);
+        let mut memory = AlignedMemory::new(BLOCK_BYTES);
         let flags = flags.bits().cast_signed();
         let direct = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
-        // Some file systems refuse such a file, and others what is done with it.
-        let direct = direct.and_then(|file| file.read_exact_at(&mut memory.bytes()[..BLOCK], 0).map(|()| file));
+        // Some file systems reject `O_DIRECT` when the file is opened, and others only when it is used, so try a read
+        // too.
+        let direct = direct.and_then(|file| file.read_exact_at(&mut memory.bytes()[..BLOCK_BYTES], 0).map(|()| file));
         let file = direct.or_else(|_| OpenOptions::new().read(true).write(true).open(path))?;
-        Ok(Self { file, at: 0, written: 0, memory })
+        Ok(Self { file, offset: 0, written: 0, memory })
     }
 
-    /// The next write goes to `at`, where a block begins.
-    pub(super) fn go_to(&mut self, at: u64) {
-        debug_assert!(at.is_multiple_of(BLOCK as u64));
-        (self.at, self.written) = (at, 0);
+    /// Moves the write position to `offset`, which must be a block boundary.
+    pub(super) fn seek(&mut self, offset: u64) {
+        debug_assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
+        (self.offset, self.written) = (offset, 0);
     }
 
-    /// Writes these parts behind what was written last. The rest of their last block becomes zeros.
+    /// Writes `parts` at the current position, and fills the rest of the last block with zeros.
     pub(super) fn write(&mut self, parts: &[&[u8]]) -> io::Result<()> {
         let end = self.written + parts.iter().map(|part| part.len()).sum::<usize>();
-        let blocks = end.next_multiple_of(BLOCK);
-        self.memory.grow(blocks);
-        let bytes = &mut self.memory.bytes()[..blocks];
-        let mut to = self.written;
+        let padded_len = end.next_multiple_of(BLOCK_BYTES);
+        self.memory.grow(padded_len);
+        let bytes = &mut self.memory.bytes()[..padded_len];
+        let mut position = self.written;
         for part in parts {
-            bytes[to..to + part.len()].copy_from_slice(part);
-            to += part.len();
+            bytes[position..position + part.len()].copy_from_slice(part);
+            position += part.len();
         }
         bytes[end..].fill(0);
-        self.file.write_all_at(bytes, self.at)?;
-        let whole = end / BLOCK * BLOCK;
-        bytes.copy_within(whole..end, 0);
-        self.at += whole as u64;
-        self.written = end - whole;
+        self.file.write_all_at(bytes, self.offset)?;
+        let full_block_bytes = end / BLOCK_BYTES * BLOCK_BYTES;
+        bytes.copy_within(full_block_bytes..end, 0);
+        self.offset += full_block_bytes as u64;
+        self.written = end - full_block_bytes;
         Ok(())
     }
 
-    /// What was written is on the disk after this.
+    /// Syncs all written data to disk.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 }
 
-/// Memory that begins where a block of a disk may.
+/// A buffer whose start is aligned to the block size, as direct I/O requires.
 #[derive(Debug)]
 struct AlignedMemory {
     memory: Vec<u8>,
@@ -89,19 +88,19 @@ struct AlignedMemory {
 
 impl AlignedMemory {
     fn new(length: usize) -> Self {
-        let memory = vec![0; length + BLOCK];
-        Self { begin: memory.as_ptr().align_offset(BLOCK), memory }
+        let memory = vec![0; length + BLOCK_BYTES];
+        Self { begin: memory.as_ptr().align_offset(BLOCK_BYTES), memory }
     }
 
     fn bytes(&mut self) -> &mut [u8] {
         &mut self.memory[self.begin..]
     }
 
-    /// Makes room for so many bytes. The first block stays as it is.
+    /// Grows the buffer to at least `length` bytes, preserving the content of its first block.
     fn grow(&mut self, length: usize) {
         if self.bytes().len() < length {
             let mut larger = Self::new(length);
-            larger.bytes()[..BLOCK].copy_from_slice(&self.bytes()[..BLOCK]);
+            larger.bytes()[..BLOCK_BYTES].copy_from_slice(&self.bytes()[..BLOCK_BYTES]);
             *self = larger;
         }
     }
@@ -114,28 +113,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_follow_each_other_and_the_rest_of_a_block_is_zeros() {
-        // In memory there may be no way past the page cache; on the disk there is.
-        for folder in [tempfile::tempdir_in("/dev/shm"), tempfile::tempdir()] {
-            let folder = folder.unwrap();
-            let path = folder.path().join("file");
-            fs::write(&path, vec![9; 8 * BLOCK]).unwrap();
+    fn writes_are_contiguous_and_zero_padded() {
+        // Test both tmpfs, which may not support direct I/O, and a real disk.
+        for directory in [tempfile::tempdir_in("/dev/shm"), tempfile::tempdir()] {
+            let directory = directory.unwrap();
+            let path = directory.path().join("file");
+            fs::write(&path, vec![9; 8 * BLOCK_BYTES]).unwrap();
             let mut file = BlockFile::open_with(&path, OFlags::DIRECT).unwrap();
-            let mut expected = vec![9; 8 * BLOCK];
-            let mut at = 0;
-            for length in [1, BLOCK - 2, 1, 5, 2 * BLOCK, BLOCK - 5, 0, 100] {
+            let mut expected = vec![9; 8 * BLOCK_BYTES];
+            let mut offset = 0;
+            for length in [1, BLOCK_BYTES - 2, 1, 5, 2 * BLOCK_BYTES, BLOCK_BYTES - 5, 0, 100] {
                 let part = vec![length as u8 ^ 0x55; length];
                 file.write(&[&part[..length / 2], &part[length / 2..]]).unwrap();
-                expected[at..at + length].copy_from_slice(&part);
-                at += length;
-                expected[at..at.next_multiple_of(BLOCK)].fill(0);
-                assert!(fs::read(&path).unwrap() == expected, "{length} bytes that end at {at}");
+                expected[offset..offset + length].copy_from_slice(&part);
+                offset += length;
+                expected[offset..offset.next_multiple_of(BLOCK_BYTES)].fill(0);
+                assert!(fs::read(&path).unwrap() == expected, "{length} bytes that end at {offset}");
             }
             file.sync().unwrap();
-            file.go_to(BLOCK as u64);
+            file.seek(BLOCK_BYTES as u64);
             file.write(&[b"anew"]).unwrap();
-            expected[BLOCK..2 * BLOCK].fill(0);
-            expected[BLOCK..BLOCK + 4].copy_from_slice(b"anew");
+            expected[BLOCK_BYTES..2 * BLOCK_BYTES].fill(0);
+            expected[BLOCK_BYTES..BLOCK_BYTES + 4].copy_from_slice(b"anew");
             assert!(fs::read(&path).unwrap() == expected);
         }
     }

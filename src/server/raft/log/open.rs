@@ -1,27 +1,27 @@
-//! Making a log and opening it again: nothing is served before everything was verified.
+//! Creates and opens the Raft log. An existing log is fully verified before anything is read from it.
 //!
 //! ```text
-//! <folder>/rows    the database, see `row` and `chain`
-//! <folder>/journal see `journal`
-//! <folder>/seal    see `seal`
-//! <folder>/spare   see `spare`
+//! <directory>/rows    the database, see `row` and `chain`
+//! <directory>/journal see `journal`
+//! <directory>/seal    see `seal`
+//! <directory>/spare   see `spare`
 //! ```
 //!
-//! RocksDB is opened in the mode that passes over damage at the end of its write-ahead log: when the power goes, what it has
-//! not synced is there in part. The journal has all of that. What this mode swallows wrongly, the seal and the chain tell.
+//! RocksDB is opened in the recovery mode that ignores damage at the end of its write-ahead log, because a power
+//! failure leaves unsynced data partly written. The journal holds all of that data. If this mode drops anything else,
+//! the seal and the chain detect it.
 //!
-//! All files here have checksums of their own, and are written in their place on btrfs, too: on a full disk the log goes on in the
-//! space that it has. Where an earlier release has made them, they are made anew.
+//! All of these files have their own checksums, so copy-on-write is disabled for them on btrfs. That lets the log keep
+//! working in its existing space on a full disk. Files that an earlier release created with copy-on-write are
+//! recreated.
 //!
-//! Each start adds a file of rows, and RocksDB would merge files just then, while clients wait for the replica. So more files
-//! may gather until the log is in use (`limits::FILES_AT_START`).
+//! Each start adds a table file, which would trigger a compaction just while clients are waiting for the replica. The
+//! compaction threshold is therefore raised during startup (`limits::STARTUP_COMPACTION_TRIGGER`).
 //!
-//! Invariants
-//! * A log that opens has every batch that the seal names, the vote of its head row, and an unbroken chain of groups from
-//!   the anchor to the head's last log id.
-//! * Opening refuses, it never repairs: what the journal adds was never missing.
-//!
-//! Never here: writing entries; the data folder's `store` file, which belongs to the node.
+//! # Invariants
+//! * A log that opens has every batch that the seal counts, the vote that its head row refers to, and an unbroken chain
+//!   of groups from the anchor to the head's last log id.
+//! * Opening rejects a damaged log and never repairs it. Replaying the journal is normal recovery, not a repair.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -34,7 +34,7 @@ use rocksdb::{DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch, 
 use thiserror::Error;
 
 use super::LogOptions;
-use super::chain::{Anchor, Chain, Group, open_group};
+use super::chain::{Anchor, Chain, Group, decode_group};
 use super::encoding::{DecodeError, take_entry};
 use super::journal::{Batches, Journal};
 use super::row;
@@ -47,32 +47,35 @@ use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
 use crate::steady::steadily;
 
 mod limits {
-    /// RocksDB's own text log: enough to see the last days, never a burden.
+    /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.
     pub(super) const INFO_LOG_BYTES: usize = 4 << 20;
-    /// Files of it.
+    /// The number of RocksDB diagnostic log files to keep.
     pub(super) const INFO_LOGS: usize = 3;
-    /// Write buffers: two may wait for their flush while a third fills.
+    /// The maximum number of RocksDB write buffers. Two can wait to be flushed while a third fills.
     pub(super) const WRITE_BUFFERS: i32 = 3;
-    /// Flush and compaction; a log has little of either.
+    /// The maximum number of concurrent flushes and compactions. The log needs few of either.
     pub(super) const BACKGROUND_JOBS: i32 = 2;
-    /// Files of rows that are merged into one: RocksDB's own choice. Those of purged entries go with that.
-    pub(super) const FILES: i32 = 4;
-    /// As many while a replica starts. One that dies soon after each start leaves no more.
-    pub(super) const FILES_AT_START: i32 = 16;
+    /// The number of level-0 files that triggers a compaction, which also drops purged entries. This is RocksDB's
+    /// default.
+    pub(super) const COMPACTION_TRIGGER: i32 = 4;
+    /// The number of level-0 files that triggers a compaction during startup. It also limits the files that a
+    /// crash-looping replica accumulates.
+    pub(super) const STARTUP_COMPACTION_TRIGGER: i32 = 16;
 }
 
-/// A log was not made or not opened.
+/// An error from creating or opening the Raft log.
 #[derive(Debug, Error)]
 #[error("cannot open the Raft log in {}: {problem}", folder.display())]
 pub struct OpenError {
-    /// The log's folder.
+    /// The log's directory.
     pub folder: PathBuf,
-    /// What is the matter.
+    /// The cause of the failure.
     pub problem: Problem,
 }
 
 impl OpenError {
-    /// Whether the log itself is damaged. Otherwise the system refused something, and another try may succeed.
+    /// Returns `true` if the log itself is damaged. Otherwise the cause lies in the environment, and a retry may
+    /// succeed.
     pub fn is_damage(&self) -> bool {
         match &self.problem {
             Problem::Io(_) | Problem::Occupied => false,
@@ -82,70 +85,70 @@ impl OpenError {
     }
 }
 
-/// What is the matter with a log folder.
+/// The reason why a log cannot be created or opened.
 #[derive(Debug, Error)]
 pub enum Problem {
-    /// There is no log here.
+    /// The directory contains no log.
     #[error("it is missing")]
     Missing,
-    /// There is something here already.
-    #[error("the folder is not empty")]
+    /// A log cannot be created because the directory is not empty.
+    #[error("the directory is not empty")]
     Occupied,
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// RocksDB refused; most often because it found damage.
-    #[error("the database does not open: {0}")]
+    /// RocksDB returned an error, usually because it found corruption.
+    #[error("the database cannot be opened: {0}")]
     Database(#[from] rocksdb::Error),
-    /// RocksDB would never return from opening this file.
+    /// A file contains a corrupt record that would make RocksDB hang.
     #[error("{0}")]
     Framing(HangingRecord),
-    /// The seal says nothing.
+    /// The seal file is unreadable or invalid.
     #[error("the seal file is damaged: {0}")]
     Seal(#[from] SealError),
     /// The seal belongs to another store.
     #[error("the seal belongs to store {seal}, the database to store {database}")]
     ForeignSeal {
-        /// Store named by the seal.
+        /// The store id in the seal file.
         seal: StoreId,
-        /// Store named by the database.
+        /// The store id in the database.
         database: StoreId,
     },
-    /// Batches that were synced are gone.
+    /// Batches that had been synced to disk are missing.
     #[error(
         "the disk has lost data that it had confirmed: batch {sealed} was synced, but the last one here is {found}"
     )]
     BatchesLost {
-        /// Number in the seal.
+        /// The number of the last batch known to have been synced.
         sealed: u64,
-        /// Number in the head row.
+        /// The number of the last batch found in the database.
         found: u64,
     },
-    /// A row that must be there is not.
+    /// The named row is required but missing.
     #[error("the {0} row is missing")]
     RowMissing(&'static str),
-    /// A row is not what was written.
+    /// A metadata row is corrupt.
     #[error("the {name} row is damaged: {error}")]
     Row {
-        /// The row.
+        /// The name of the row.
         name: &'static str,
-        /// What is wrong with it.
+        /// The error from decoding the row.
         error: RowError,
     },
     /// The vote row is older or newer than the head row.
     #[error("the vote row is not the one that was written last")]
     WrongVote,
-    /// The groups do not lead from the anchor to the head's last log id.
+    /// The hash chain of entry groups does not lead from the anchor to the head row's last log id.
     #[error("the entries are damaged at index {index}: {reason}")]
     ChainBroken {
-        /// Index of the first entry in doubt.
+        /// The index of the first entry that may be damaged.
         index: u64,
-        /// Why.
+        /// A description of the inconsistency.
         reason: String,
     },
 }
 
-/// What an open log starts with.
+/// The parts of a log that has been opened and verified.
 pub(super) struct OpenLog {
     pub(super) db: DB,
     pub(super) journal: Option<Journal>,
@@ -157,21 +160,21 @@ pub(super) struct OpenLog {
     pub(super) tail: Tail,
 }
 
-/// Makes an empty log in `folder`, synced; the folder's parent is the caller's to sync.
-pub(super) fn create(folder: &Path, identity: &Identity, options: &LogOptions) -> Result<(), OpenError> {
-    try_create(folder, identity, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
+/// Creates and syncs an empty log in `directory`. The caller must sync the parent directory.
+pub(super) fn create(directory: &Path, identity: &Identity, options: &LogOptions) -> Result<(), OpenError> {
+    try_create(directory, identity, options).map_err(|problem| OpenError { folder: directory.to_owned(), problem })
 }
 
-fn try_create(folder: &Path, identity: &Identity, options: &LogOptions) -> Result<(), Problem> {
-    std::fs::create_dir_all(folder)?;
-    if std::fs::read_dir(folder)?.next().is_some() {
+fn try_create(directory: &Path, identity: &Identity, options: &LogOptions) -> Result<(), Problem> {
+    std::fs::create_dir_all(directory)?;
+    if std::fs::read_dir(directory)?.next().is_some() {
         return Err(Problem::Occupied);
     }
-    keep_in_place(&[folder]);
+    disable_copy_on_write(&[directory]);
     let mut settings = database_options(options);
     settings.create_if_missing(true);
     settings.set_error_if_exists(true);
-    let db = DB::open(&settings, folder.join("rows"))?;
+    let db = DB::open(&settings, directory.join("rows"))?;
     let head = Head { number: 1, ..Head::default() };
     let mut batch = WriteBatch::default();
     batch.put(row::IDENTITY, row::encode_identity(identity));
@@ -180,46 +183,46 @@ fn try_create(folder: &Path, identity: &Identity, options: &LogOptions) -> Resul
     synced.set_sync(true);
     db.write_opt(batch, &synced)?;
     drop(db);
-    Seal::create(&folder.join("seal"), identity.store, head.number)?;
-    File::open(folder)?.sync_all()?;
+    Seal::create(&directory.join("seal"), identity.store, head.number)?;
+    File::open(directory)?.sync_all()?;
     Ok(())
 }
 
-/// Opens the log in `folder` and verifies it.
-pub(super) fn open(folder: &Path, options: &LogOptions) -> Result<OpenLog, OpenError> {
-    try_open(folder, options).map_err(|problem| OpenError { folder: folder.to_owned(), problem })
+/// Opens and verifies the log in `directory`.
+pub(super) fn open(directory: &Path, options: &LogOptions) -> Result<OpenLog, OpenError> {
+    try_open(directory, options).map_err(|problem| OpenError { folder: directory.to_owned(), problem })
 }
 
-fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
-    let rows = folder.join("rows");
+fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
+    let rows = directory.join("rows");
     if !rows.try_exists()? {
         return Err(Problem::Missing);
     }
-    // On a full disk the state's database needs a part of it, too.
-    let is_full = spare::release(folder).unwrap_or(false);
-    keep_in_place(&[folder, &rows]);
-    seal::renew(folder);
-    let seal = Seal::open(&folder.join("seal"))?;
+    // On a full disk, leave the reserved space free after opening, because the state database needs some of it too.
+    let is_full = spare::release(directory).unwrap_or(false);
+    disable_copy_on_write(&[directory, &rows]);
+    seal::recreate_if_copy_on_write(directory);
+    let seal = Seal::open(&directory.join("seal"))?;
     if let Some(hanging) = find_hanging(&rows)? {
         return Err(Problem::Framing(hanging));
     }
     let db = DB::open(&database_options(options), rows)?;
-    let identity = required(&db, row::IDENTITY, "identity", row::decode_identity)?;
+    let identity = read_required_row(&db, row::IDENTITY, "identity", row::decode_identity)?;
     if identity.store != seal.store() {
         return Err(Problem::ForeignSeal { seal: seal.store(), database: identity.store });
     }
-    let journal = take_up(&db, folder, identity.store, options)?;
+    let journal = recover_journal(&db, directory, identity.store, options)?;
     if !is_full {
-        spare::take(folder);
+        spare::reserve(directory);
     }
-    let head = required(&db, row::HEAD, "head", Head::decode)?;
+    let head = read_required_row(&db, row::HEAD, "head", Head::decode)?;
     if head.number < seal.number() {
         return Err(Problem::BatchesLost { sealed: seal.number(), found: head.number });
     }
     let vote = read_vote(&db, &head)?;
-    let committed = optional(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
-    let (groups, tail) = walk(&db, &head, options)?;
-    // The hint may have come further than the log: it must never name an entry that is not here.
+    let committed = read_optional_row(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
+    let (groups, tail) = verify_chain(&db, &head, options)?;
+    // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
     let committed = committed.filter(|_| tail.last().is_some());
     tracing::info!(
@@ -232,24 +235,34 @@ fn try_open(folder: &Path, options: &LogOptions) -> Result<OpenLog, Problem> {
     Ok(OpenLog { db, journal, seal, identity, chain: Chain { head, groups }, vote, committed, tail })
 }
 
-/// Has files that are made in these folders from now on written in their place. Folders in them become the same.
-fn keep_in_place(folders: &[&Path]) {
-    for folder in folders {
-        if let Err(error) = in_place::write_new_files_in_place(folder) {
-            tracing::warn!(folder = %folder.display(), %error, "on a full disk this replica will end");
+/// Disables copy-on-write for the files and subdirectories that are later created in `directories`.
+fn disable_copy_on_write(directories: &[&Path]) {
+    for directory in directories {
+        if let Err(error) = in_place::write_new_files_in_place(directory) {
+            tracing::warn!(
+                folder = %directory.display(),
+                %error,
+                "cannot disable copy-on-write for the Raft log: this replica will stop if the disk fills up"
+            );
         }
     }
 }
 
-/// Opens the journal, or makes it, and gives RocksDB the batches that it may lack.
-fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Result<Option<Journal>, Problem> {
-    let (mut journal, batches) = match Journal::open(folder, store) {
+/// Opens or creates the journal, and replays into RocksDB any batches that it may lack. Returns `None` if no journal
+/// can be created.
+fn recover_journal(
+    db: &DB,
+    directory: &Path,
+    store: StoreId,
+    options: &LogOptions,
+) -> Result<Option<Journal>, Problem> {
+    let (mut journal, batches) = match Journal::open(directory, store) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            match Journal::make(folder, options.journal).and_then(|()| Journal::open(folder, store)) {
+            match Journal::make(directory, options.journal).and_then(|()| Journal::open(directory, store)) {
                 Ok(made) => made,
                 Err(error) => {
-                    // A replica must start on a full disk, too: it may be the one that makes room.
-                    tracing::warn!(%error, "there is no journal for the Raft log, and each change takes longer");
+                    // A replica must be able to start on a full disk, because it may be needed to free space.
+                    tracing::warn!(%error, "cannot create a journal for the Raft log, so writes will be slower");
                     return Ok(None);
                 }
             }
@@ -257,22 +270,24 @@ fn take_up(db: &DB, folder: &Path, store: StoreId, options: &LogOptions) -> Resu
         opened => opened?,
     };
     if !batches.is_empty() {
-        fill_holes(db, &batches)?;
+        replay_batches(db, &batches)?;
         db.flush_wal(true)?;
     }
     journal.clear()?;
-    if in_place::copies_on_write(&File::open(folder.join("journal"))?)?
-        && Journal::make(folder, options.journal).is_ok()
+    if in_place::copies_on_write(&File::open(directory.join("journal"))?)?
+        && Journal::make(directory, options.journal).is_ok()
     {
-        journal = Journal::open(folder, store)?.0;
+        journal = Journal::open(directory, store)?.0;
     }
     Ok(Some(journal))
 }
 
-/// Writes the journal's batches again. They only put and delete rows, so those that RocksDB has do no harm.
-fn fill_holes(db: &DB, batches: &Batches) -> Result<(), Problem> {
-    let found = required(db, row::HEAD, "head", Head::decode)?.number;
-    // Before a batch that is not in the journal RocksDB has synced all.
+/// Replays the journal's batches into RocksDB. Batches only put and delete rows, so replaying one that RocksDB already
+/// has is harmless.
+fn replay_batches(db: &DB, batches: &Batches) -> Result<(), Problem> {
+    let found = read_required_row(db, row::HEAD, "head", Head::decode)?.number;
+    // Replay only the last contiguous run. A gap is a batch that bypassed the journal, and RocksDB synced all earlier
+    // batches at that point.
     let is_gap = |pair: &[(u64, Vec<u8>)]| pair[0].0 + 1 != pair[1].0;
     let run = &batches[batches.windows(2).rposition(is_gap).map_or(0, |gap| gap + 1)..];
     let (Some((first, _)), Some((last, _))) = (run.first(), run.last()) else { return Ok(()) };
@@ -285,7 +300,7 @@ fn fill_holes(db: &DB, batches: &Batches) -> Result<(), Problem> {
     for (_, batch) in run {
         db.write(WriteBatch::from_data(batch))?;
     }
-    tracing::info!(first, last, found, "the journal was written to the log again");
+    tracing::info!(first, last, found, "replayed the journal into the Raft log");
     Ok(())
 }
 
@@ -295,7 +310,7 @@ fn database_options(options: &LogOptions) -> Options {
     settings.set_track_and_verify_wals_in_manifest(true);
     settings.set_write_buffer_size(options.write_buffer);
     settings.set_max_write_buffer_number(limits::WRITE_BUFFERS);
-    settings.set_level_zero_file_num_compaction_trigger(limits::FILES_AT_START);
+    settings.set_level_zero_file_num_compaction_trigger(limits::STARTUP_COMPACTION_TRIGGER);
     settings.set_max_background_jobs(limits::BACKGROUND_JOBS);
     settings.set_compression_type(rocksdb::DBCompressionType::None);
     settings.set_max_log_file_size(limits::INFO_LOG_BYTES);
@@ -304,13 +319,14 @@ fn database_options(options: &LogOptions) -> Options {
     steadily(settings)
 }
 
-/// Has files merged as soon as there are a few, and takes the room that a start on a full disk has used.
-pub(super) fn merge_as_usual(db: &DB) -> Result<(), rocksdb::Error> {
-    db.path().parent().into_iter().for_each(spare::take);
-    db.set_options(&[("level0_file_num_compaction_trigger", &limits::FILES.to_string())])
+/// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used
+/// it.
+pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
+    db.path().parent().into_iter().for_each(spare::reserve);
+    db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
 }
 
-fn optional<T>(
+fn read_optional_row<T>(
     db: &DB,
     key: &[u8],
     name: &'static str,
@@ -320,25 +336,26 @@ fn optional<T>(
     row.map(|row| decode(&row)).transpose().map_err(|error| Problem::Row { name, error })
 }
 
-fn required<T>(
+fn read_required_row<T>(
     db: &DB,
     key: &[u8],
     name: &'static str,
     decode: impl FnOnce(&[u8]) -> Result<T, RowError>,
 ) -> Result<T, Problem> {
-    optional(db, key, name, decode)?.ok_or(Problem::RowMissing(name))
+    read_optional_row(db, key, name, decode)?.ok_or(Problem::RowMissing(name))
 }
 
 fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
     let Some(row) = db.get_pinned(row::VOTE)? else {
-        return if head.vote_sum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
+        return if head.vote_checksum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
     };
     let vote = row::decode_vote(&row).map_err(|error| Problem::Row { name: "vote", error })?;
-    if row::vote_sum(&row) == head.vote_sum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
+    if row::vote_checksum(&row) == head.vote_checksum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
 }
 
-/// Follows the chain from the anchor to its end and checks that this is where the head row says.
-fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
+/// Follows the hash chain from the anchor and checks that it ends where the head row says. Returns the groups and the
+/// in-memory tail.
+fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
     let Anchor { first, mut chain } = head.anchor;
@@ -346,9 +363,9 @@ fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, 
     let begin = row::group_key(first);
     for item in db.iterator(IteratorMode::From(&begin, Direction::Forward)) {
         let (key, value) = item?;
-        let Some(first) = row::group_first(&key) else { break };
+        let Some(first) = row::group_first_index(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
-        let (stored, bytes) = open_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
+        let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
         chain = chain.then(&bytes);
         if chain != stored {
             return Err(broken(first, "a group's chain value does not follow from the one before".to_owned()));
@@ -368,7 +385,7 @@ fn walk(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, 
     Ok((groups, tail))
 }
 
-/// Decodes a group's entries into `tail`; returns the index of the last.
+/// Decodes a group's entries into `tail` and returns the index of the last one.
 fn load_group(first: u64, mut bytes: Bytes, tail: &mut Tail) -> Result<u64, DecodeError> {
     let mut next = first;
     while !bytes.is_empty() {

@@ -1,14 +1,12 @@
-//! Reading the log: from the tail, and from the group rows for what the tail let go of.
+//! Reads log entries from the in-memory tail, or from the database if the tail has evicted them.
 //!
-//! Only a follower that is far behind, or an apply that is, reads what the tail no longer holds; such reads leave the
-//! asynchronous threads. Between the look at the tail and the read of the rows the log may have been truncated or purged;
-//! the tail's generation and its purged id tell, and the read is done again.
+//! Evicted entries are needed only when a follower or the state machine is far behind, and they are read on a blocking
+//! thread. The log may be truncated or purged during such a read. The tail's generation and purged id reveal this, and
+//! the read is retried.
 //!
-//! Invariants
-//! * A read returns every entry of the range that the log holds, in order, without a hole; a limited one may end early, but
-//!   never returns nothing while the log has the range's first entry.
-//!
-//! Never here: writing.
+//! # Invariants
+//! * A read returns every entry of the range that the log holds, in order and without gaps. A size-limited read may end
+//!   early, but returns at least one entry if the log holds the first entry of the range.
 
 use std::fmt::Debug;
 use std::io;
@@ -21,17 +19,18 @@ use openraft::{OptionalSend, RaftLogReader};
 use rocksdb::DB;
 
 use super::Inner;
-use super::chain::open_group;
+use super::chain::decode_group;
 use super::encoding::{entry_size, take_entry};
 use super::row;
 use crate::raft::types::{Entry, TypeConfig, Vote};
 
 mod limits {
-    /// Bytes of entries in one replicated message, and in one step of a stream: large enough for full pipes, small enough
-    /// not to hold up what shares a connection or a thread.
+    /// The maximum size in bytes of the entries in one replication message or one step of a stream. It is large enough
+    /// to saturate the network, and small enough not to delay other work on the same connection or thread.
     pub(super) const READ_BYTES: usize = 1 << 20;
-    /// Times that a read is done again because the log changed under it; it changes a few times per election.
-    pub(super) const READ_AGAIN: usize = 100;
+    /// The maximum number of attempts for a read that races with truncations or purges. The log changes this way only a
+    /// few times per election.
+    pub(super) const READ_ATTEMPTS_MAX: usize = 100;
 }
 
 /// A reader of the log; clones and the store see the same entries.
@@ -42,7 +41,7 @@ pub struct LogReader {
 
 impl LogReader {
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
-        for _ in 0..limits::READ_AGAIN {
+        for _ in 0..limits::READ_ATTEMPTS_MAX {
             let (mut found, purged) = {
                 let tail = self.inner.tail.read();
                 (tail.find(range.clone(), max_bytes), tail.purged())
@@ -70,7 +69,7 @@ impl LogReader {
     }
 }
 
-/// The entries of `range` from the group rows, at most about `max_bytes` but at least one.
+/// Reads the entries of `range` from the database. Stops at about `max_bytes`, but returns at least one entry.
 fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut bytes = 0;
@@ -78,14 +77,14 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
     rows.seek_for_prev(row::group_key(range.start));
     while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUPS_BEGIN)) {
         let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("group {key:?}: {error}"));
-        let (_, mut group) = open_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
+        let (_, mut group) = decode_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
         while !group.is_empty() {
             let entry = take_entry(&mut group).map_err(damaged)?;
             if !range.contains(&entry.log_id.index) {
                 continue;
             }
             if entry.log_id.index != range.start + entries.len() as u64 {
-                return Err(hole(&range, &entries));
+                return Err(missing_entry_error(&range, &entries));
             }
             bytes += entry_size(&entry);
             if bytes > max_bytes && !entries.is_empty() {
@@ -99,15 +98,15 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
         rows.next();
     }
     rows.status().map_err(io::Error::other)?;
-    Err(hole(&range, &entries))
+    Err(missing_entry_error(&range, &entries))
 }
 
-fn hole(range: &Range<u64>, entries: &[Entry]) -> io::Error {
+fn missing_entry_error(range: &Range<u64>, entries: &[Entry]) -> io::Error {
     let missing = range.start + entries.len() as u64;
     io::Error::new(io::ErrorKind::InvalidData, format!("entry {missing} of {range:?} is not in the log"))
 }
 
-/// The indices in `range`; an end beyond the last index stays open.
+/// Converts `range` to a half-open range of indices. An unbounded end becomes `u64::MAX`.
 fn indices(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -134,7 +133,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.read(start..end.max(start), limits::READ_BYTES).await
     }
 
-    /// Apply may be far behind: the range comes in steps, not as one vector.
+    /// Streams the entries in chunks instead of loading them all at once, because the state machine may be far behind.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

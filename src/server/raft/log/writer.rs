@@ -1,21 +1,21 @@
-//! The one thread that writes the log.
+//! The single thread that writes the Raft log.
 //!
-//! It takes all requests that have queued, makes one write batch of them, writes it, syncs once if anyone waits for the
-//! disk, and then completes the callbacks, newest first: openraft keeps only the highest, so the older ones cost nothing.
+//! It takes all queued requests, writes them as one batch, syncs once if any caller is waiting for the disk, and then
+//! completes the callbacks. Callbacks complete newest first, because openraft keeps only the highest, which makes the
+//! older ones free.
 //!
 //! ```text
 //! queue ──drain──> draft ──> write ──> sync ──> callbacks ──> seal
 //!                                                   └── later ──> RocksDB ──> tail evicts
 //! ```
 //!
-//! A write or sync that failed leaves the disk in an unknown state, and Linux may report success the next time with the
-//! pages gone. So there is no next time: the process aborts, and the log is verified when it is opened again.
+//! A failed write or sync leaves the disk in an unknown state, and Linux may report success for a retry even though the
+//! pages were dropped. The process therefore aborts instead of retrying, and the log is verified when it is next
+//! opened.
 //!
-//! Invariants
-//! * A callback is completed only after a sync that followed its write has returned.
-//! * Requests are written in queue order: a vote is on disk before the entries that follow it.
-//!
-//! Never here: deciding what to write; a second writer.
+//! # Invariants
+//! * A callback completes only after its data has been written and synced.
+//! * Requests are written in queue order, so a vote is on disk before the entries that follow it.
 
 use std::fmt::Display;
 use std::io;
@@ -28,40 +28,43 @@ use super::LogMetrics;
 use super::chain::{Chain, Draft};
 use super::disk::{Disk, Written};
 use super::queue::{Done, PendingWrites, Queue, Request};
-use super::seal::Sealer;
+use super::seal::SealWriter;
 use super::tail::Tail;
 use super::{open, row};
 use crate::failpoint;
 use crate::raft::types::IoFlushed;
 
 mod limits {
-    /// Requests in one batch: far more than 64 clients submit during one sync, and the callbacks stay a short loop.
+    /// The maximum number of requests in one batch. It is far more than 64 clients submit during one sync, yet keeps
+    /// the callback loop short.
     pub(super) const BATCH_REQUESTS: usize = 4096;
-    /// Bytes of entries in one batch: one group row, which a reader decodes as a whole.
+    /// The maximum size of the entries in one batch, in bytes. A batch becomes one group row, which a reader must
+    /// decode as a whole.
     pub(super) const BATCH_BYTES: usize = 4 << 20;
 }
 
-/// Everything the thread works with.
+/// The state of the log's writer thread.
 pub(super) struct Writer {
     pub(super) db: Arc<DB>,
     pub(super) disk: Disk,
     pub(super) chain: Chain,
     pub(super) queue: Arc<Queue>,
     pub(super) tail: Arc<parking_lot::RwLock<Tail>>,
-    pub(super) sealer: Arc<Sealer>,
+    pub(super) sealer: Arc<SealWriter>,
     pub(super) metrics: LogMetrics,
-    /// When the files are to be merged as at other times; `None` once they are.
-    pub(super) settled_at: Option<Instant>,
-    /// The last entry that was written, and the tail's generation at that time, until RocksDB has it.
+    /// The time at which to restore the normal compaction threshold, or `None` once that is done.
+    pub(super) startup_ends_at: Option<Instant>,
+    /// The index of the last written entry that RocksDB does not have yet, and the tail's generation when it was
+    /// appended.
     pub(super) unevicted: Option<(u64, u64)>,
 }
 
-/// What one batch holds and who waits for it.
+/// A summary of one batch's contents, with the callbacks that are waiting for it.
 #[derive(Default)]
-struct Load {
+struct BatchSummary {
     flushed: Vec<IoFlushed>,
     done: Vec<Done>,
-    /// Index of the last appended entry and the tail's generation at that time.
+    /// The index of the last appended entry, and the tail's generation when it was appended.
     appended: Option<(u64, u64)>,
     entries: u64,
     commands: u64,
@@ -72,24 +75,25 @@ struct Load {
     purge: bool,
 }
 
-impl Load {
+impl BatchSummary {
     fn needs_sync(&self) -> bool {
-        // A truncation too: the state must not get ahead of it on disk, see `LogHandle::truncations_synced`.
+        // Truncations are synced too, so that the state never gets ahead of them on disk. See
+        // `LogHandle::truncations_synced`.
         !self.flushed.is_empty() || !self.done.is_empty() || self.truncate
     }
 }
 
 impl Writer {
-    /// Writes until the queue is closed and empty. The body of the thread.
+    /// Runs the writer thread until the queue is closed and empty.
     pub(super) fn run(mut self) {
         while let Some(taken) = self.queue.take(limits::BATCH_REQUESTS, limits::BATCH_BYTES, self.disk.due()) {
             let count = taken.requests.len();
             if count > 0 || taken.committed.is_some() {
                 self.write_batch(taken);
-                self.settle();
+                self.finish_startup_if_due();
             }
             if self.disk.due().is_some_and(|due| due <= Instant::now()) {
-                self.hand_over();
+                self.flush_to_rocksdb();
             }
             self.queue.finish(count);
             self.metrics.queued.dec_by(count as i64);
@@ -100,11 +104,12 @@ impl Writer {
         self.sealer.close();
     }
 
-    /// Ends the time after the opening in which more files may gather. Costs some milliseconds, once.
-    fn settle(&mut self) {
-        if self.settled_at.is_some_and(|at| at <= Instant::now()) {
-            self.settled_at = None;
-            if let Err(error) = open::merge_as_usual(&self.db) {
+    /// Restores the normal compaction threshold once the startup period is over. This happens once and takes a few
+    /// milliseconds.
+    fn finish_startup_if_due(&mut self) {
+        if self.startup_ends_at.is_some_and(|at| at <= Instant::now()) {
+            self.startup_ends_at = None;
+            if let Err(error) = open::finish_startup(&self.db) {
                 abort("cannot change the settings of the Raft log's database", &error);
             }
         }
@@ -112,13 +117,13 @@ impl Writer {
 
     fn write_batch(&mut self, PendingWrites { requests, committed }: PendingWrites) {
         if requests.iter().any(|request| matches!(request, Request::Truncate(_))) {
-            // It reads the group that it cuts.
-            self.hand_over();
+            // A truncation reads the group that it splits from RocksDB, so flush first.
+            self.flush_to_rocksdb();
         }
-        let mut load = Load::default();
+        let mut load = BatchSummary::default();
         let mut draft = Draft::new(&mut self.chain, &self.db);
         for request in requests {
-            gather(request, &mut draft, &mut load);
+            add_request(request, &mut draft, &mut load);
         }
         if let Some(committed) = committed {
             draft.put(row::COMMITTED, &row::encode_committed(committed.as_ref()));
@@ -126,30 +131,31 @@ impl Writer {
         }
         let batch = draft.finish();
         let number = self.chain.head.number;
-        pass_before_write(&load);
+        hit_failpoints_before_write(&load);
         let written = self.write(number, batch);
-        pass_after_write(&load);
+        hit_failpoints_after_write(&load);
         let needs_sync = load.needs_sync() || matches!(written, Written::Rows);
         if needs_sync {
             self.sync(&written, &load);
-            pass_after_sync(&load);
+            hit_failpoints_after_sync(&load);
         }
-        let (synced, appended, is_loose) = (needs_sync, load.appended, !load.needs_sync());
-        complete(load);
+        let (synced, appended, has_unsynced) = (needs_sync, load.appended, !load.needs_sync());
+        complete_callbacks(load);
         if synced && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);
         }
         self.unevicted = appended.or(self.unevicted);
         match written {
-            Written::Journal(batch) => self.disk.gather(&batch, is_loose),
+            Written::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),
             Written::Rows => self.evict(),
         }
     }
 
-    /// Gives RocksDB what it is yet to get. From then on readers find it there.
-    fn hand_over(&mut self) {
+    /// Writes the buffered batches to RocksDB, where readers can find them, and evicts their entries from the tail if
+    /// it is too large.
+    fn flush_to_rocksdb(&mut self) {
         failpoint::hit("log.rows.before_write");
-        if let Err(error) = self.disk.hand_over() {
+        if let Err(error) = self.disk.flush_to_rocksdb() {
             abort("cannot write to the Raft log", &error);
         }
         self.evict();
@@ -164,8 +170,8 @@ impl Writer {
     }
 
     fn write(&mut self, number: u64, batch: WriteBatch) -> Written {
-        let began = Instant::now();
-        // The write and its sync are two calls, so that a test can die between them.
+        let started = Instant::now();
+        // Writing and syncing are separate calls, so that a test can crash the process between them.
         let result = if failpoint::fails("log.write") {
             Err(io::Error::other("failpoint log.write"))
         } else {
@@ -173,12 +179,12 @@ impl Writer {
         };
         let written = result.unwrap_or_else(|error| abort("cannot write to the Raft log", &error));
         self.metrics.batches.inc();
-        self.metrics.write_seconds.observe(began.elapsed().as_secs_f64());
+        self.metrics.write_seconds.observe(started.elapsed().as_secs_f64());
         written
     }
 
-    fn sync(&self, written: &Written, load: &Load) {
-        let began = Instant::now();
+    fn sync(&self, written: &Written, load: &BatchSummary) {
+        let started = Instant::now();
         let result = if failpoint::fails("log.sync") {
             Err(io::Error::other("failpoint log.sync"))
         } else {
@@ -188,7 +194,7 @@ impl Writer {
             abort("cannot sync the Raft log to disk", &error);
         }
         let metrics = &self.metrics;
-        metrics.sync_seconds.observe(began.elapsed().as_secs_f64());
+        metrics.sync_seconds.observe(started.elapsed().as_secs_f64());
         metrics.syncs.inc();
         if load.entries > 0 {
             metrics.entries.inc_by(load.entries);
@@ -200,8 +206,8 @@ impl Writer {
     }
 }
 
-/// Moves one request into the batch, and who waits for it into the load.
-fn gather(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
+/// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
+fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
             load.entries += entries.len() as u64;
@@ -219,7 +225,7 @@ fn gather(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
         Request::Truncate(last) => {
             load.truncate = true;
             if let Err(error) = draft.truncate(last) {
-                abort("cannot read the end of the Raft log, which is to be cut off", &error);
+                abort("cannot read the end of the Raft log in order to truncate it", &error);
             }
         }
         Request::Purge(upto) => {
@@ -230,13 +236,13 @@ fn gather(request: Request, draft: &mut Draft<'_>, load: &mut Load) {
     }
 }
 
-fn complete(load: Load) {
+fn complete_callbacks(load: BatchSummary) {
     let append = !load.flushed.is_empty();
     for flushed in load.flushed.into_iter().rev() {
         flushed.io_completed(Ok(()));
     }
     for done in load.done.into_iter().rev() {
-        // The caller may have gone; the row is written all the same.
+        // The send fails only if the caller has stopped waiting. The row has been written regardless.
         let _ = done.send(Ok(()));
     }
     if append {
@@ -244,7 +250,7 @@ fn complete(load: Load) {
     }
 }
 
-fn pass_before_write(load: &Load) {
+fn hit_failpoints_before_write(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.before_write");
     }
@@ -259,7 +265,7 @@ fn pass_before_write(load: &Load) {
     }
 }
 
-fn pass_after_write(load: &Load) {
+fn hit_failpoints_after_write(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_write");
     }
@@ -277,7 +283,7 @@ fn pass_after_write(load: &Load) {
     }
 }
 
-fn pass_after_sync(load: &Load) {
+fn hit_failpoints_after_sync(load: &BatchSummary) {
     if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_sync");
     }
@@ -286,7 +292,7 @@ fn pass_after_sync(load: &Load) {
     }
 }
 
-/// Ends the process: what is on disk is unknown, so no write may be acknowledged.
+/// Logs the error and aborts the process. The state of the disk is unknown, so no further write may be acknowledged.
 pub(super) fn abort(what: &str, error: &dyn Display) -> ! {
     tracing::error!(%error, "{what}: this replica stops");
     remuda_daemon::log::abort()

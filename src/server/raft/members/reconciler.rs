@@ -1,9 +1,7 @@
-//! Looks at the members each second, on the leader, and makes the change that they need.
+//! The leader's task that checks the members every second and applies the membership changes that they need.
 //!
-//! openraft proposes the second entry of a change in the caller's future. One that is given up leaves a joint membership,
-//! which the next look finishes, on this leader or on another.
-//!
-//! Never here: which change is needed (`members`).
+//! openraft proposes the second entry of a change from the caller's future. A change that is abandoned therefore leaves
+//! a joint membership, which the next check completes, on this leader or a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,64 +20,66 @@ use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
 use crate::ticks;
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A member that has answered within this time is reachable, or within the leader's lease where that is longer.
-const ANSWERED: Duration = Duration::from_secs(1);
-/// A change that takes longer is given up: a leader that was deposed may never get an answer.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
-/// The feature level from which the membership may change: from there on the voters on digests follow it.
-pub(super) const LEVEL: u32 = 2;
+/// The interval between two checks of the members.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// A member counts as reachable if it has responded within this time, or within the leader lease if that is longer.
+const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
+/// How long to wait for a membership change to commit. A deposed leader may never get a response.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The lowest feature level that allows membership changes. From this level on, the voters in digest comparisons follow
+/// the membership.
+pub(super) const MEMBERSHIP_FEATURE_LEVEL: u32 = 2;
 
-/// The leader's part in changes of the membership.
+/// The state that the leader keeps for membership changes.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Reconciler {
-    /// Held while the membership is changed: changes follow each other.
-    pub(super) last: tokio::sync::Mutex<LastLook>,
-    /// The empty replicas that waited at the last look.
+    /// The results of the previous check. The lock is held during a change, so that changes never overlap.
+    pub(super) last: tokio::sync::Mutex<LastCheck>,
+    /// The empty replicas that were waiting to join at the previous check.
     waiting: parking_lot::Mutex<Vec<Member>>,
 }
 
-/// What the leader remembers of its last look.
+/// The information that the leader keeps from its previous check of the members.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct LastLook {
+pub(in crate::raft) struct LastCheck {
     term: u64,
-    /// When each member was looked at first in this term: one that never answers has been silent since then.
-    since: BTreeMap<ReplicaId, Instant>,
+    /// The time at which each member was first checked in this term. A member that has never responded counts as silent
+    /// since then.
+    first_seen_at: BTreeMap<ReplicaId, Instant>,
     in_step: BTreeSet<ReplicaId>,
-    /// Where the log ended; `None` before the first look.
+    /// The index of the leader's last entry at the previous check, or `None` before the first check.
     last_log: Option<u64>,
 }
 
-/// The members at one moment.
+/// A snapshot of the membership and of each member's progress.
 pub(super) struct MembersView {
     pub(super) membership: StoredMembership,
     pub(super) progress: BTreeMap<ReplicaId, Progress>,
-    /// What the leader's log has.
+    /// The range of indices in the leader's log.
     log: LogEnds,
 }
 
 impl MembersView {
-    /// Those who vote, once a joint membership is finished.
+    /// Returns the voters. During a joint membership, these are the voters after the change.
     pub(super) fn voters(&self) -> BTreeSet<ReplicaId> {
         self.membership.get_joint_config().last().cloned().unwrap_or_default()
     }
 
-    /// The number of the member with this store.
-    pub(super) fn number_of(&self, store_id: &str) -> Option<ReplicaId> {
+    /// Returns the replica id of the member with the given store id.
+    pub(super) fn replica_id_of(&self, store_id: &str) -> Option<ReplicaId> {
         let mut members = self.membership.nodes();
         members.find(|(_, member)| member.store_id.to_string() == store_id).map(|(id, _)| *id)
     }
 }
 
-/// Looks after the members until the node stops.
+/// Reconciles the membership periodically until the node stops.
 pub(in crate::raft) async fn run(node: Node) {
     let reconciling = async {
-        let (mut ticks, mut votes) = (ticks::every(LOOK_EVERY), false);
+        let (mut ticks, mut is_voter) = (ticks::every(RECONCILE_INTERVAL), false);
         loop {
             ticks.tick().await;
-            if !votes && node.votes() {
-                votes = true;
+            if !is_voter && node.votes() {
+                is_voter = true;
                 node.delete_removed().await;
             }
             node.reconcile_members().await;
@@ -92,111 +92,115 @@ pub(in crate::raft) async fn run(node: Node) {
 }
 
 impl Node {
-    /// The peer endpoints of the empty replicas that wait until they are admitted; none where this replica does not lead.
+    /// Returns the peer endpoints of the empty replicas that are waiting to be admitted. The list is empty unless this
+    /// replica is the leader.
     pub fn waiting(&self) -> Vec<String> {
         self.inner.reconciler.waiting.lock().iter().map(|waiting| waiting.peer.clone()).collect()
     }
 
-    /// Addresses in `cluster` at which a replica of another cluster answers.
+    /// Returns the addresses in the `cluster` setting at which a replica of a different cluster responds.
     pub fn other_clusters(&self) -> Vec<String> {
         self.parties().addresses().foreign()
     }
 
-    /// What the cluster has of a caller, if this replica leads and is sure of it.
-    pub(in crate::raft) fn standing_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
+    /// Returns the caller's membership status and acknowledged log index, or `None` unless this replica is a leader
+    /// with a quorum.
+    pub(in crate::raft) fn membership_status_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         let metrics = self.raft().metrics().borrow_watched().clone();
-        let names = |membership: &StoredMembership| {
+        let includes_caller = |membership: &StoredMembership| {
             let member = membership.get_node(&caller.replica_id);
             member.is_some_and(|member| member.store_id.to_string() == caller.store_id)
         };
-        // A removal that is not committed yet may be undone.
-        let is_member = names(&metrics.membership_config) || names(&metrics.committed_membership_config);
+        // Check the committed membership too, because an uncommitted removal may be rolled back.
+        let is_member =
+            includes_caller(&metrics.membership_config) || includes_caller(&metrics.committed_membership_config);
         let acknowledged =
             metrics.replication.as_ref().and_then(|known| known.get(&caller.replica_id).copied().flatten());
         let acknowledged = acknowledged.filter(|_| is_member).map_or(0, |id| id.index);
         Some(peer::Standing { term, is_member, acknowledged })
     }
 
-    /// Whether this replica has a vote.
+    /// Returns `true` if this replica is a voter.
     pub fn votes(&self) -> bool {
         self.voters().contains(&self.replica_id())
     }
 
-    /// Deletes what this replica had as a former member: it has a copy of everything again.
+    /// Deletes the data that this replica kept from an earlier membership. It is no longer needed once the replica is a
+    /// voter again.
     async fn delete_removed(&self) {
         let node = self.clone();
         let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
         if let Ok(Err(error)) = deleted {
-            tracing::warn!(%error, "cannot delete the data of a former member: it takes space for nothing");
+            tracing::warn!(%error, "cannot delete the data of a former member, which wastes disk space");
         }
     }
 
     async fn reconcile_members(&self) {
         let mut last = self.inner.reconciler.last.lock().await;
-        let Some(mut look) = self.look_at_members(&mut last).await else {
+        let Some(mut view) = self.inspect_members(&mut last).await else {
             self.inner.reconciler.waiting.lock().clear();
             return;
         };
-        last.last_log = Some(look.log.last);
-        last.in_step = look.progress.iter().filter(|(_, member)| member.is_in_step()).map(|(id, _)| *id).collect();
+        last.last_log = Some(view.log.last);
+        last.in_step = view.progress.iter().filter(|(_, member)| member.is_in_step()).map(|(id, _)| *id).collect();
         let level = self.read_blocking(|state| state.feature_level());
-        let waiting = self.find_waiting(&look, level).await;
+        let waiting = self.find_waiting(&view, level).await;
         self.inner.reconciler.waiting.lock().clone_from(&waiting);
-        if level < LEVEL {
+        if level < MEMBERSHIP_FEATURE_LEVEL {
             return;
         }
-        if plan(look.membership.membership(), &look.progress, &waiting).is_none() {
+        if plan(view.membership.membership(), &view.progress, &waiting).is_none() {
             return;
         }
-        self.check_answers(&mut look).await;
-        if let Some(change) = plan(look.membership.membership(), &look.progress, &waiting)
-            && let Err(error) = self.change_members(&look.membership, change).await
+        self.probe_members(&mut view).await;
+        if let Some(change) = plan(view.membership.membership(), &view.progress, &waiting)
+            && let Err(error) = self.change_members(&view.membership, change).await
         {
             tracing::warn!(error, "the membership could not be changed: trying again");
         }
     }
 
-    /// Asks the members how they are, before a change that counts on them: their last heartbeats may be a second old, and a new
-    /// leader has not heard yet what each of them has.
-    pub(super) async fn check_answers(&self, look: &mut MembersView) {
+    /// Updates `view` by querying each member directly, before a change that depends on them. Their last heartbeats may
+    /// be a second old, and a new leader does not know their progress yet.
+    pub(super) async fn probe_members(&self, view: &mut MembersView) {
         for (id, _, status) in self.cluster().await {
-            let Some(member) = look.progress.get_mut(&id.0) else { continue };
+            let Some(member) = view.progress.get_mut(&id.0) else { continue };
             match status {
-                Ok(status) => member.behind = member.behind.min(behind(look.log, Some(status.last_log))),
+                Ok(status) => member.behind = member.behind.min(behind(view.log, Some(status.last_log))),
                 Err(_) => member.answers = false,
             }
         }
     }
 
-    /// How each member is; `None` where this replica does not lead, or is not sure of its quorum.
-    pub(super) async fn look_at_members(&self, last: &mut LastLook) -> Option<MembersView> {
+    /// Returns the progress of each member, or `None` unless this replica is a leader with a quorum.
+    pub(super) async fn inspect_members(&self, last: &mut LastCheck) -> Option<MembersView> {
         let term = self.clock().leads_in().filter(|_| self.clock().has_quorum())?;
         if last.term != term {
-            *last = LastLook { term, ..LastLook::default() };
+            *last = LastCheck { term, ..LastCheck::default() };
         }
-        // Metrics may be older than a change that was just made.
+        // Read the membership from Raft's state, because the metrics may not reflect a recent change yet.
         let effective =
             self.raft().with_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
         let membership = effective.await.ok()?;
         let metrics = self.raft().metrics().borrow_watched().clone();
         let (me, log) = (self.replica_id().0, LogEnds::new(&metrics));
-        let (heard, matched) = (metrics.heartbeat.unwrap_or_default(), metrics.replication.unwrap_or_default());
-        let lately = ANSWERED.max(self.clock().lease());
-        last.since.retain(|id, _| membership.get_node(id).is_some());
+        let (heartbeats, matched) = (metrics.heartbeat.unwrap_or_default(), metrics.replication.unwrap_or_default());
+        let reachable_window = REACHABLE_WINDOW.max(self.clock().lease());
+        last.first_seen_at.retain(|id, _| membership.get_node(id).is_some());
         let progress = membership.nodes().map(|(id, member)| {
-            let since = last.since.entry(*id).or_insert_with(Instant::now).elapsed();
-            let answered = heard.get(id).copied().flatten().map(|at| TypeConfig::now() - at.into_inner());
-            let has = matched.get(id).copied().flatten().map(|id| id.index);
+            let first_seen_at = last.first_seen_at.entry(*id).or_insert_with(Instant::now).elapsed();
+            let answered = heartbeats.get(id).copied().flatten().map(|at| TypeConfig::now() - at.into_inner());
+            let matched_index = matched.get(id).copied().flatten().map(|id| id.index);
             let is_me = *id == me;
-            let silent_for = if is_me { Duration::ZERO } else { answered.unwrap_or(since) };
+            let silent_for = if is_me { Duration::ZERO } else { answered.unwrap_or(first_seen_at) };
             let progress = Progress {
                 peer: self.parties().addresses().current(*id, member).peer,
-                answers: (is_me || answered.is_some()) && silent_for <= lately,
+                answers: (is_me || answered.is_some()) && silent_for <= reachable_window,
                 silent_for,
-                behind: if is_me { 0 } else { behind(log, has) },
+                behind: if is_me { 0 } else { behind(log, matched_index) },
                 was_in_step: last.in_step.contains(id),
-                caught_up: is_me || last.last_log.is_some_and(|last_log| has >= Some(last_log)),
+                caught_up: is_me || last.last_log.is_some_and(|last_log| matched_index >= Some(last_log)),
             };
             (*id, progress)
         });
@@ -204,25 +208,28 @@ impl Node {
         Some(MembersView { membership, progress, log })
     }
 
-    /// The empty replicas that wait for this cluster and know its feature level, of those that have called lately.
-    async fn find_waiting(&self, look: &MembersView, level: u32) -> Vec<Member> {
+    /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
+    /// feature level.
+    async fn find_waiting(&self, view: &MembersView, level: u32) -> Vec<Member> {
         let (me, cluster) = (&self.inner.introduction, self.cluster_id());
         let callers = self.parties().addresses().strangers();
-        let answers = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
-        let waiting = callers.iter().zip(answers).filter_map(|(endpoint, answer)| {
-            let answer = answer.ok()?;
-            let waits = answer.empty && answer.cluster_id == cluster && answer.feature_level_max >= level;
-            // Another machine may have the address by now.
-            let is_there = answer.peer_endpoint == *endpoint;
-            (waits && is_there && look.number_of(&answer.store_id).is_none()).then(|| newcomer(answer))?
+        let responses = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
+        let waiting = callers.iter().zip(responses).filter_map(|(endpoint, response)| {
+            let response = response.ok()?;
+            let waits = response.empty && response.cluster_id == cluster && response.feature_level_max >= level;
+            // Another machine may have taken over the address since the call.
+            let has_same_address = response.peer_endpoint == *endpoint;
+            (waits && has_same_address && view.replica_id_of(&response.store_id).is_none())
+                .then(|| newcomer(response))?
         });
         waiting.collect()
     }
 
-    /// Changes `membership` and waits until that is in force; the number of the replica that was admitted, if one was.
+    /// Applies `change` to `membership` and waits until it takes effect. Returns the id of the admitted replica, if the
+    /// change added one.
     ///
     /// # Errors
-    /// Why it is not certain. The change may still happen, or be half done.
+    /// Fails if the outcome is unknown. The change may still take effect, or may be half complete.
     pub(super) async fn change_members(
         &self,
         membership: &StoredMembership,
@@ -233,34 +240,35 @@ impl Node {
         let change = match change {
             Change::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
             Change::Promote(learners) => ChangeMembers::AddVoterIds(learners),
-            Change::Remove(id) => without(membership, id),
+            Change::Remove(id) => removal_change(membership, id),
             Change::Admit { newcomer, lost } => {
                 let id = self.next_replica_id(membership).await?;
                 admitted = Some(id);
                 let added = ChangeMembers::AddNodes(BTreeMap::from([(id, newcomer)]));
                 match lost {
-                    Some(lost) => ChangeMembers::Batch(vec![without(membership, lost), added]),
+                    Some(lost) => ChangeMembers::Batch(vec![removal_change(membership, lost), added]),
                     None => added,
                 }
             }
         };
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
         let changing = self.raft().change_membership_if(change, false, [unchanged]);
-        match tokio::time::timeout(CHANGE_WITHIN, changing).await {
+        match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
             Ok(Ok(_)) => Ok(admitted),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("it was not committed within {} s", CHANGE_WITHIN.as_secs())),
+            Err(_) => Err(format!("it was not committed within {} s", CHANGE_TIMEOUT.as_secs())),
         }
     }
 
-    /// A number that no replica ever had. It follows from the index of an entry that is written for it.
+    /// Returns a replica id that has never been used, derived from the index of a log entry that is written for this
+    /// purpose.
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
         loop {
-            let deadline = Instant::now() + CHANGE_WITHIN;
+            let deadline = Instant::now() + CHANGE_TIMEOUT;
             let mut written = self.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await;
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;
-            // People may have given a founder a number as large.
+            // An operator may have given a founder an id in this range.
             if membership.get_node(&id).is_none() && !self.parties().addresses().lists(id) {
                 return Ok(id);
             }
@@ -268,14 +276,14 @@ impl Node {
     }
 }
 
-/// An empty replica as the member that it is to be.
-pub(super) fn newcomer(answer: peer::IdentifyResponse) -> Option<Member> {
-    let store_id = answer.store_id.parse().ok()?;
-    Some(Member { peer: answer.peer_endpoint, client: answer.client_endpoint, store_id })
+/// Builds the membership record for an empty replica from its `Identify` response.
+pub(super) fn newcomer(response: peer::IdentifyResponse) -> Option<Member> {
+    let store_id = response.store_id.parse().ok()?;
+    Some(Member { peer: response.peer_endpoint, client: response.client_endpoint, store_id })
 }
 
-fn without(membership: &StoredMembership, id: ReplicaId) -> ChangeMembers<ReplicaId, Member> {
+fn removal_change(membership: &StoredMembership, id: ReplicaId) -> ChangeMembers<ReplicaId, Member> {
     let ids = BTreeSet::from([id]);
-    let votes = membership.voter_ids().any(|voter| voter == id);
-    if votes { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
+    let is_voter = membership.voter_ids().any(|voter| voter == id);
+    if is_voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
 }

@@ -1,21 +1,21 @@
-//! The addresses of the other replicas.
+//! Tracks the current addresses of the other replicas.
 //!
-//! The membership has the addresses that each replica was admitted with, and they do not change there. A replica may have
-//! moved since then, to another machine with its disk or to other ports. So the membership identifies a member by number
-//! and store, and this file has its present address:
+//! The membership records the addresses that each replica had when it was admitted, and never updates them, because
+//! openraft keeps running streams at the old address and warns that changing it risks split brain. A replica may since
+//! have moved to another machine or to other ports. Members are therefore identified by replica id and store id, and
+//! this module discovers where they are:
 //!
 //! ```text
 //!   settings (`cluster`) ────────┐
-//!   membership ──────────────────┼─> asked who is there ──the member itself──> its address, for connections and hints
+//!   membership ──────────────────┼─> `Identify` ──the member responds──> its address, for connections and hints
 //!   what callers advertise ──────┘
 //! ```
-//! Until a member has answered, the address of the settings is used. A replica that asks others who they are sends its own
-//! address, so one that has moved is found though only its own settings were changed. The leader finds the empty replicas
-//! that wait for this cluster in the same way.
 //!
-//! Only these answers tell a replica that the cluster went on without it.
+//! Until a member has responded, its address from the settings is used. Each `Identify` request includes the caller's
+//! own address, so a replica that has moved is found even if only its own settings were changed. The leader discovers
+//! empty replicas that are waiting to join in the same way.
 //!
-//! Never here: changing the membership; openraft keeps running streams at the old address and warns of split brain.
+//! These responses are also the only way for a replica to learn that it has been removed from the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -30,56 +30,58 @@ use crate::raft::node::Node;
 use crate::raft::types::{Member, ReplicaId};
 use crate::raft::view::StopReason;
 
-/// Between two rounds at first: replicas that start together find each other within an election.
-const ROUND_MIN: Duration = Duration::from_millis(100);
-/// While a member does not answer, or no leader has.
-const ROUND_MISSING: Duration = Duration::from_secs(1);
-/// While all members answer.
-const ROUND_CALM: Duration = Duration::from_secs(5);
-/// Rounds without an answer before the log warns: most members only start later.
-const SILENT_ROUNDS: u32 = 12;
-/// Longest endpoint that is taken from a caller.
+/// The initial delay between discovery rounds. It is short so that replicas that start together find each other within
+/// one election.
+const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The longest delay between discovery rounds while a member is unresponsive or no leader has responded.
+const DISCOVERY_INTERVAL_DEGRADED: Duration = Duration::from_secs(1);
+/// The delay between discovery rounds while all members respond.
+const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
+/// The number of rounds without a response after which a warning is logged. A member that is missing for less is
+/// usually just starting late.
+const WARN_AFTER_ROUNDS: u32 = 12;
+/// The maximum length of an endpoint that a caller advertises.
 const ENDPOINT_BYTES_MAX: usize = 300;
-/// Replicas call each second while they wait. One that has not called for so long has gone.
-const STRANGER_AGE_MAX: Duration = Duration::from_secs(5);
-/// Callers that are remembered though they are no members: more than an operator adds at once.
-const STRANGERS_MAX: usize = 32;
+/// How long a non-member is remembered after its last call. Waiting replicas call every second.
+const NON_MEMBER_TTL: Duration = Duration::from_secs(5);
+/// The maximum number of non-members to remember. It is more than an operator would add at once.
+const NON_MEMBERS_MAX: usize = 32;
 
 /// The addresses of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Address {
-    /// `host:port` for replicas.
+    /// The `host:port` at which other replicas connect.
     pub peer: String,
-    /// `host:port` for clients.
+    /// The `host:port` at which clients connect.
     pub client: String,
 }
 
-/// The addresses of all replicas, as far as this one knows them.
+/// This replica's knowledge of the addresses of all replicas.
 #[derive(Debug, Default)]
 pub struct PeerAddresses {
-    /// Peer endpoints as the settings have them.
+    /// The peer endpoints listed in the settings.
     listed: BTreeMap<ReplicaId, String>,
-    /// Where members have answered, and this replica's own.
+    /// The addresses at which members have responded, and this replica's own address.
     confirmed: RwLock<BTreeMap<ReplicaId, Address>>,
-    /// What members advertise when they call.
+    /// The endpoints that members advertised in their calls.
     advertised: Mutex<BTreeMap<ReplicaId, String>>,
-    /// What others advertise, and when they called last.
+    /// The endpoints that non-members advertised, with the time of their last call.
     strangers: Mutex<BTreeMap<String, Instant>>,
-    /// Addresses of the settings at which a replica of another cluster has answered.
+    /// The addresses in the settings at which a replica of a different cluster responded.
     foreign: Mutex<Vec<String>>,
-    /// Notified when a caller advertises another address.
+    /// Notified when a member advertises a new address.
     changed: Notify,
 }
 
 impl PeerAddresses {
-    /// The addresses of the settings: this replica's own, and the peer endpoints of all.
+    /// Creates the address table from this replica's own addresses and the peer endpoints listed in the settings.
     pub fn new(me: &Introduction, listed: BTreeMap<ReplicaId, String>) -> PeerAddresses {
         let own = Address { peer: me.peer.clone(), client: me.client.clone() };
         let confirmed = RwLock::new(BTreeMap::from([(me.identity.replica, own)]));
         PeerAddresses { listed, confirmed, ..PeerAddresses::default() }
     }
 
-    /// The member with its present addresses. The clients' endpoint is empty while it is not known.
+    /// Returns `member` with its current addresses. The client endpoint is empty while it is unknown.
     pub fn current(&self, id: ReplicaId, member: &Member) -> Member {
         if let Some(Address { peer, client }) = self.confirmed.read().get(&id).cloned() {
             return Member { peer, client, ..member.clone() };
@@ -92,7 +94,7 @@ impl PeerAddresses {
         }
     }
 
-    /// Whether the settings have a replica with this number.
+    /// Returns `true` if the settings list a replica with this id.
     pub fn lists(&self, id: ReplicaId) -> bool {
         self.listed.contains_key(&id)
     }
@@ -109,29 +111,29 @@ impl PeerAddresses {
         }
     }
 
-    /// Records that a replica which is no member has called, and advertises `endpoint`.
+    /// Records a call from a non-member that advertises `endpoint`.
     pub fn record_stranger(&self, endpoint: &str) {
         let mut strangers = self.strangers.lock();
-        strangers.retain(|_, called| called.elapsed() < STRANGER_AGE_MAX);
-        if is_usable(endpoint) && (strangers.len() < STRANGERS_MAX || strangers.contains_key(endpoint)) {
+        strangers.retain(|_, called| called.elapsed() < NON_MEMBER_TTL);
+        if is_usable(endpoint) && (strangers.len() < NON_MEMBERS_MAX || strangers.contains_key(endpoint)) {
             strangers.insert(endpoint.to_owned(), Instant::now());
         }
     }
 
-    /// Where replicas are that are no members and have called lately.
+    /// Returns the endpoints of the non-members that have called recently.
     pub fn strangers(&self) -> Vec<String> {
         let strangers = self.strangers.lock();
-        let lately = strangers.iter().filter(|(_, called)| called.elapsed() < STRANGER_AGE_MAX);
-        lately.map(|(endpoint, _)| endpoint.clone()).collect()
+        let recent = strangers.iter().filter(|(_, called)| called.elapsed() < NON_MEMBER_TTL);
+        recent.map(|(endpoint, _)| endpoint.clone()).collect()
     }
 
-    /// Addresses of the settings at which a replica of another cluster has answered.
+    /// Returns the addresses in the settings at which a replica of a different cluster responded.
     pub fn foreign(&self) -> Vec<String> {
         self.foreign.lock().clone()
     }
 
-    /// Notes which addresses of the settings are of another cluster than `cluster`.
-    fn find_foreign(&self, cluster: &str, answers: &Answers) {
+    /// Records which addresses in the settings belong to a cluster other than `cluster`.
+    fn record_foreign_addresses(&self, cluster: &str, answers: &Answers) {
         let is_foreign = |endpoint: &&String| match answers.get(*endpoint) {
             Some(Ok(answer)) => !answer.empty && ![cluster, ""].contains(&answer.cluster_id.as_str()),
             Some(Err(_)) | None => false,
@@ -139,19 +141,19 @@ impl PeerAddresses {
         *self.foreign.lock() = self.listed.values().filter(is_foreign).cloned().collect();
     }
 
-    /// Where the members should be, and the addresses of the settings.
-    fn places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
+    /// Returns the endpoints to try first: the members' current addresses and those in the settings.
+    fn endpoints(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let present = members.iter().map(|(id, member)| self.current(*id, member).peer);
         present.chain(self.listed.values().cloned()).collect()
     }
 
-    /// Where members may be as well.
-    fn other_places(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
+    /// Returns the endpoints to try for missing members: their original addresses and those that they advertised.
+    fn fallback_endpoints(&self, members: &[(ReplicaId, Member)]) -> BTreeSet<String> {
         let advertised: Vec<String> = self.advertised.lock().values().cloned().collect();
         members.iter().map(|(_, member)| member.peer.clone()).chain(advertised).collect()
     }
 
-    /// Records that a member has answered at `address`.
+    /// Records that a member responded at `address`.
     fn confirm(&self, id: ReplicaId, member: &Member, address: Address) {
         let before = self.confirmed.write().insert(id, address.clone());
         if address.peer != member.peer && before.is_none_or(|before| before != address) {
@@ -165,8 +167,8 @@ fn is_usable(endpoint: &str) -> bool {
     !endpoint.is_empty() && endpoint.len() <= ENDPOINT_BYTES_MAX
 }
 
-/// Where a member has answered: where it says that it is, if it can be reached there. That may be in a network which only
-/// replicas reach.
+/// Returns the address at which a member responded. Its advertised address is preferred, because that may be on a
+/// network reserved for replicas.
 fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Address> {
     let store = member.store_id.to_string();
     let answered = answers.iter().filter_map(|(endpoint, answer)| Some((endpoint, answer.as_ref().ok()?)));
@@ -175,23 +177,24 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
     Some(Address { peer: endpoint.clone(), client: answer.client_endpoint.clone() })
 }
 
-/// Keeps the addresses of the other members up to date until the node stops. Ends the node if the cluster went on without
-/// it.
-pub(in crate::raft) async fn search(node: Node) {
+/// Keeps the addresses of the other members up to date until the node stops. Stops the node if it has been removed from
+/// the cluster.
+pub(in crate::raft) async fn run_discovery(node: Node) {
     let searching = async {
-        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), ROUND_MIN, false);
+        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), DISCOVERY_INTERVAL_MIN, false);
         loop {
-            let answers = ask_members(&node, &mut silent).await;
-            let objection = object(&node, &answers);
-            // What this replica knows of itself may be a moment older than its last acknowledgement.
+            let answers = identify_members(&node, &mut silent).await;
+            let objection = removal_reason(&node, &answers);
+            // Require two objections in a row, because this replica's metrics may briefly lag behind its last
+            // acknowledgement.
             if let Some(reason) = objection.clone().filter(|_| objected) {
                 tracing::error!(reason, "REPLICA_REMOVED: this replica stops");
                 node.stop(StopReason::Removed(reason));
             }
             objected = objection.is_some();
             let has_leader = node.clock().leads_in().is_some() || has_leader(&answers);
-            let is_calm = silent.is_empty() && has_leader && !objected;
-            pause = if is_calm { ROUND_CALM } else { ROUND_MISSING.min(pause * 2) };
+            let is_healthy = silent.is_empty() && has_leader && !objected;
+            pause = if is_healthy { DISCOVERY_INTERVAL_HEALTHY } else { DISCOVERY_INTERVAL_DEGRADED.min(pause * 2) };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = node.parties().addresses().changed.notified() => {}
@@ -204,36 +207,37 @@ pub(in crate::raft) async fn search(node: Node) {
     }
 }
 
-/// Whether a leader is among those who answered.
+/// Returns `true` if any of the responses came from a leader.
 pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
     answers.values().flatten().any(|answer| answer.standing.is_some())
 }
 
-/// Why this replica must not go on, if the leader says so.
-fn object(node: &Node, answers: &Answers) -> Option<String> {
+/// Returns the reason why this replica must stop, if the leader reports one.
+fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
     let metrics = node.raft().metrics().borrow_watched().clone();
     let last_log = metrics.last_log_index.unwrap_or(0).max(node.applied().borrow().revision.0);
     let (mut cluster, me) = (node.cluster_id(), &node.inner.introduction);
     if cluster.is_empty() {
-        // The command that sets it is not applied again yet.
+        // The command that sets the cluster id has not been reapplied since the restart.
         cluster.clone_from(&me.cluster);
     }
     let memory = Memory { cluster, term: metrics.current_term, last_log };
     find_objection(me, &memory, answers)
 }
 
-/// Asks the other members who they are, and looks for those elsewhere that are not at their present addresses.
-async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
+/// Calls `Identify` on the other members, and tries fallback addresses for those that do not respond at their current
+/// one.
+async fn identify_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
     let (me, addresses) = (&node.inner.introduction, node.parties().addresses());
     let members = node.parties().admitted();
     let others = || members.iter().filter(|(id, _)| *id != me.identity.replica);
-    let mut answers = ask_around(me, addresses.places(&members), node.channels()).await;
+    let mut answers = ask_around(me, addresses.endpoints(&members), node.channels()).await;
     if others().any(|(id, member)| find_address(*id, member, &answers).is_none()) {
-        let places = addresses.other_places(&members).into_iter();
-        let places: Vec<String> = places.filter(|place| !answers.contains_key(place)).collect();
-        answers.extend(ask_around(me, places, node.channels()).await);
+        let endpoints = addresses.fallback_endpoints(&members).into_iter();
+        let endpoints: Vec<String> = endpoints.filter(|endpoint| !answers.contains_key(endpoint)).collect();
+        answers.extend(ask_around(me, endpoints, node.channels()).await);
     }
-    addresses.find_foreign(&node.cluster_id(), &answers);
+    addresses.record_foreign_addresses(&node.cluster_id(), &answers);
     silent.retain(|id, _| others().any(|(other, _)| other == id));
     for (id, member) in others() {
         if let Some(address) = find_address(*id, member, &answers) {
@@ -243,7 +247,7 @@ async fn ask_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answ
         }
         let rounds = silent.entry(*id).or_default();
         *rounds += 1;
-        if *rounds == SILENT_ROUNDS {
+        if *rounds == WARN_AFTER_ROUNDS {
             let tried = answers.keys().cloned().collect::<Vec<_>>().join(", ");
             tracing::warn!(
                 replica = id,
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_win_over_the_membership_and_an_answer_over_both() {
+    fn confirmed_address_overrides_settings_and_membership() {
         let me = introduction(1, "new:1");
         let listed = [(1, "new:1"), (2, "b:1"), (3, "c:9")].map(|(id, peer)| (id, peer.to_owned()));
         let addresses = PeerAddresses::new(&me, listed.into());
@@ -288,14 +292,14 @@ mod tests {
         assert_eq!(addresses.current(3, &moved), member("c:9", ""), "its clients' endpoint may have changed as well");
         addresses.record(3, &moved, "c:8");
         addresses.record(3, &moved, "");
-        assert_eq!(addresses.places(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
-        assert_eq!(addresses.other_places(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
+        assert_eq!(addresses.endpoints(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
+        assert_eq!(addresses.fallback_endpoints(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
         addresses.confirm(3, &moved, Address { peer: "c:8".into(), client: "c:7".into() });
         assert_eq!(addresses.current(3, &moved), member("c:8", "c:7"));
     }
 
     #[test]
-    fn a_member_is_where_its_number_and_store_answer() {
+    fn finds_member_by_replica_id_and_store_id() {
         let answer = |id, peer| Ok(introduction(id, peer).answer("c".into(), &[], None));
         let answers = Answers::from([
             ("a:1".to_owned(), Err("refused".to_owned())),
@@ -312,23 +316,23 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_another_cluster_are_noted() {
+    fn records_addresses_of_other_clusters() {
         let answer = |cluster: &str| Ok(introduction(2, "b:1").answer(cluster.to_owned(), &[], None));
         let listed = [(1, "a:1"), (2, "b:1"), (3, "c:1")].map(|(id, peer)| (id, peer.to_owned()));
         let addresses = PeerAddresses::new(&introduction(1, "a:1"), listed.into());
         let at = |endpoint: &str, answer| (endpoint.to_owned(), answer);
         let answers = [at("a:1", answer("c")), at("b:1", answer("d")), at("c:1", Err("refused".to_owned()))];
-        addresses.find_foreign("c", &answers.into());
+        addresses.record_foreign_addresses("c", &answers.into());
         assert_eq!(addresses.foreign(), ["b:1"]);
     }
 
     #[test]
-    fn strangers_are_remembered_up_to_a_bound() {
+    fn limits_the_number_of_remembered_non_members() {
         let addresses = PeerAddresses::default();
-        for number in 0..2 * STRANGERS_MAX {
+        for number in 0..2 * NON_MEMBERS_MAX {
             addresses.record_stranger(&format!("host-{number}:1"));
         }
         addresses.record_stranger("");
-        assert_eq!(addresses.strangers().len(), STRANGERS_MAX);
+        assert_eq!(addresses.strangers().len(), NON_MEMBERS_MAX);
     }
 }

@@ -1,9 +1,7 @@
-//! The bytes in which the leader answers forwarded proposals.
+//! The encoding of the leader's responses to forwarded proposals.
 //!
-//! A version, then a type in postcard that exists only for this. The registry's outcomes and refusals have their own
-//! serialized form.
-//!
-//! Never here: which effects are absent and which are unknown.
+//! A response is a version byte followed by a dedicated type in postcard format. The registry's outcomes and refusals
+//! use their own serialized form.
 
 use bytes::Bytes;
 use remuda_registry::{Outcome, Refusal, ReplicaId, Revision};
@@ -12,51 +10,53 @@ use serde::{Deserialize, Serialize};
 use crate::raft::propose::{Committed, LeaderHint, ProposeError, Proposed};
 
 const VERSION: u8 = 1;
-/// Room from the start: what most answers take.
-const ANSWER_BYTES: usize = 256;
+/// The initial buffer capacity, which is enough for most responses.
+const INITIAL_CAPACITY: usize = 256;
 
 #[derive(Serialize, Deserialize)]
-enum EncodedAnswer {
+enum EncodedResult {
     Committed { revision: u64, term: u64, ordinal: u32, result: Result<Outcome, Refusal>, first: Option<u64> },
     NoLeader { hint: Option<(u64, String, u64)> },
     NotAccepted { reason: String },
     Unknown { reason: String },
 }
 
-/// Encodes one answer.
+/// Encodes the result of one proposal.
 pub fn encode(answer: Proposed) -> Bytes {
     let answer = match answer {
         Ok(Committed { revision, term, ordinal, result, first }) => {
-            EncodedAnswer::Committed { revision: revision.0, term, ordinal, result, first: first.map(|first| first.0) }
+            EncodedResult::Committed { revision: revision.0, term, ordinal, result, first: first.map(|first| first.0) }
         }
         Err(ProposeError::NoLeader { hint }) => {
-            EncodedAnswer::NoLeader { hint: hint.map(|hint| (hint.id.0, hint.client, hint.term)) }
+            EncodedResult::NoLeader { hint: hint.map(|hint| (hint.id.0, hint.client, hint.term)) }
         }
-        Err(ProposeError::NotAccepted { reason }) => EncodedAnswer::NotAccepted { reason },
-        Err(ProposeError::Unknown { reason }) => EncodedAnswer::Unknown { reason },
+        Err(ProposeError::NotAccepted { reason }) => EncodedResult::NotAccepted { reason },
+        Err(ProposeError::Unknown { reason }) => EncodedResult::Unknown { reason },
     };
-    let mut bytes = Vec::with_capacity(ANSWER_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
     postcard::to_extend(&answer, bytes).expect("answers hold only types that postcard can encode").into()
 }
 
-/// Decodes one answer. Bytes that are not understood say nothing about the effect.
+/// Decodes the result of one proposal. If the bytes cannot be decoded, the proposal's outcome is reported as unknown.
 pub fn decode(bytes: &[u8]) -> Proposed {
     let unknown = |reason: String| ProposeError::Unknown { reason };
     let body = match bytes.split_first() {
         Some((&VERSION, body)) => body,
-        _ => return Err(unknown("the leader answers in a version that is not understood".to_owned())),
+        _ => return Err(unknown("the leader's response has an unsupported format version".to_owned())),
     };
-    match postcard::from_bytes(body).map_err(|error| unknown(format!("the leader's answer: {error}")))? {
-        EncodedAnswer::Committed { revision, term, ordinal, result, first } => {
+    match postcard::from_bytes(body)
+        .map_err(|error| unknown(format!("cannot decode the leader's response: {error}")))?
+    {
+        EncodedResult::Committed { revision, term, ordinal, result, first } => {
             Ok(Committed { revision: Revision(revision), term, ordinal, result, first: first.map(Revision) })
         }
-        EncodedAnswer::NoLeader { hint } => {
+        EncodedResult::NoLeader { hint } => {
             let hint = hint.map(|(id, client, term)| LeaderHint { id: ReplicaId(id), client, term });
             Err(ProposeError::NoLeader { hint })
         }
-        EncodedAnswer::NotAccepted { reason } => Err(ProposeError::NotAccepted { reason }),
-        EncodedAnswer::Unknown { reason } => Err(unknown(reason)),
+        EncodedResult::NotAccepted { reason } => Err(ProposeError::NotAccepted { reason }),
+        EncodedResult::Unknown { reason } => Err(unknown(reason)),
     }
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_come_back_as_they_went() {
+    fn results_round_trip() {
         let first = Some(Revision(4));
         let committed = |result| Ok(Committed { revision: Revision(9), term: 2, ordinal: 3, result, first });
         let hint = Some(LeaderHint { id: ReplicaId(2), client: "h:1".into(), term: 4 });

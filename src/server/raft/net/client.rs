@@ -1,6 +1,4 @@
-//! The network as openraft sees it: a client per follower and purpose.
-//!
-//! Never here: our own calls between replicas (`node`).
+//! Implements openraft's network traits, with one client per follower and kind of traffic.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -33,24 +31,24 @@ use crate::raft::types::{Member, ReplicaId, TypeConfig, Vote};
 
 type Error = RPCError<TypeConfig>;
 
-/// Makes a client for each follower and purpose.
+/// The factory that creates openraft's clients, one per follower and kind of traffic.
 #[derive(Clone)]
 pub struct Network {
-    /// The connections.
+    /// The cached connections to the other replicas.
     pub channels: Arc<Channels>,
-    /// This replica's identity, and the members.
+    /// This replica's identity and its view of the members.
     pub parties: Arc<Parties>,
-    /// The leader's log time and contact, which append messages carry.
+    /// The source of the log time and quorum age that append messages carry.
     pub clock: Arc<Clock>,
-    /// What followers have answered.
+    /// The record of the latest request that each follower has acknowledged.
     pub answers: Arc<Answers>,
-    /// Notified when a snapshot of this replica turns out damaged.
+    /// Notified when one of this replica's snapshots is found to be damaged.
     pub rebuild: Arc<Notify>,
-    /// Keeps the log for followers that are sent a snapshot.
+    /// The policy that retains log entries for followers that are receiving a snapshot.
     pub purge: Arc<PurgePolicy>,
-    /// When an append stream is given up.
+    /// The timeout after which an unresponsive append stream is closed.
     pub stall: StallTimeout,
-    /// Commands that the leader has not answered.
+    /// The number of commands on the leader that are waiting for their results.
     pub pending: Gauge,
 }
 
@@ -76,7 +74,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One follower, for one purpose.
+/// The client for one follower and one kind of traffic.
 pub struct Peer {
     network: Network,
     target: ReplicaId,
@@ -101,34 +99,34 @@ impl Peer {
         Follower { id: self.target, answers: Arc::clone(&self.network.answers) }
     }
 
-    async fn within<T>(
+    async fn call_with_timeout<T>(
         &self,
         option: &RPCOption,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, Error> {
         let limit = option.soft_ttl();
-        let answer = tokio::time::timeout(limit, call).await.map_err(|_| {
+        let response = tokio::time::timeout(limit, call).await.map_err(|_| {
             let text = format!("no answer within {} ms", limit.as_millis());
             RPCError::Network(NetworkError::new(&AnyError::error(text)))
         })?;
-        answer.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
+        response.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
     }
 }
 
-fn garbled(error: DecodeError) -> Error {
+fn decode_error(error: DecodeError) -> Error {
     RPCError::Network(NetworkError::new(&error))
 }
 
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = SnapshotDir;
 
-    /// Never called: `stream_append` is overridden, and openraft has no other caller.
+    /// Always fails. openraft never calls this, because `stream_append` is overridden.
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("entries travel by stream only"))))
+        Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("entries can only be sent over an append stream"))))
     }
 
     fn stream_append<'s, S>(
@@ -143,12 +141,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             if self.purpose == Purpose::Heartbeat {
                 let mut heartbeats = std::mem::take(&mut self.heartbeats);
                 let client = || Ok((self.client()?, self.caller()));
-                let answer = heartbeats.send(client, &self.follower(), &self.network.clock, input).await?;
+                let response = heartbeats.send(client, &self.follower(), &self.network.clock, input).await?;
                 self.heartbeats = heartbeats;
-                return Ok(futures_util::stream::iter(answer.map(Ok)).boxed());
+                return Ok(futures_util::stream::iter(response.map(Ok)).boxed());
             }
             let Network { clock, stall, pending, .. } = self.network.clone();
-            // One has just been committed, or is about to be answered.
+            // The leader is busy only if more than one command is pending, because the one just committed is still
+            // counted.
             let input = (input, move || pending.get() > 1);
             let answers = stream::append(self.client()?, self.caller(), self.follower(), clock, input, stall).await?;
             Ok(answers.boxed())
@@ -161,8 +160,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let message = peer::VoteRequest { caller: Some(self.caller()), body: frame::put_ask(&request) };
-        let answer = self.within(&option, self.client()?.vote(message)).await?;
-        frame::take_voted(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.vote(message)).await?;
+        frame::take_voted(response.body).map_err(decode_error)
     }
 
     async fn pre_vote(
@@ -171,8 +170,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let message = peer::PreVoteRequest { caller: Some(self.caller()), body: frame::put_ask(&request) };
-        let answer = self.within(&option, self.client()?.pre_vote(message)).await?;
-        frame::take_voted(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.pre_vote(message)).await?;
+        frame::take_voted(response.body).map_err(decode_error)
     }
 
     async fn full_snapshot(
@@ -185,12 +184,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let client = self.client().map_err(StreamingError::from)?;
         let transfer = self.network.purge.begin(self.target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let sending = snapshot::send(client, self.caller(), vote, snapshot.snapshot, &self.network.rebuild);
-        let answer = tokio::select! {
+        let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            answer = sending => answer?,
+            response = sending => response?,
         };
         transfer.installed();
-        Ok(answer)
+        Ok(response)
     }
 
     async fn transfer_leader(
@@ -199,7 +198,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
         let message = peer::TransferLeaderRequest { caller: Some(self.caller()), body: frame::put_hand_over(&request) };
-        let answer = self.within(&option, self.client()?.transfer_leader(message)).await?;
-        frame::take_handed(answer.body).map_err(garbled)
+        let response = self.call_with_timeout(&option, self.client()?.transfer_leader(message)).await?;
+        frame::take_handed(response.body).map_err(decode_error)
     }
 }

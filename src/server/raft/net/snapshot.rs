@@ -1,19 +1,18 @@
-//! Sends and receives snapshots: the manifest, then each file in chunks, into a folder of its own.
+//! Sends and receives snapshots. The manifest is sent first, then each file in chunks, and the receiver stores them in
+//! a new directory.
 //!
 //! ```text
 //!   sender    head{vote, meta, manifest} · file · chunk … · file · chunk … · end ──> receiver
 //!   receiver  incoming-<n>/, files synced and verified ──> openraft ──> state::install
 //! ```
 //!
-//! openraft gets a snapshot only after its files were compared with the manifest: one that cannot be installed would
-//! stop the receiver. For a damaged one the receiver answers DATA_LOSS. The sender then verifies its own files, and if
-//! they are damaged it has another snapshot built and sends that. Each chunk has a time limit, the whole transfer has
-//! none.
+//! A snapshot is passed to openraft only after its files have been verified against the manifest, because a failed
+//! installation would stop the receiver. The receiver responds to a damaged snapshot with `DATA_LOSS`. The sender then
+//! verifies its own files, and builds and sends a new snapshot if they are damaged. Each chunk has a timeout, but the
+//! transfer as a whole does not.
 //!
-//! Invariants
-//! * A transfer that ends early leaves nothing: its folder goes with the handle.
-//!
-//! Never here: what the files mean.
+//! # Invariants
+//! * An interrupted transfer leaves nothing behind, because its directory is deleted when the handle is dropped.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -40,25 +39,26 @@ use crate::raft::state::{Shared, SnapshotDir};
 use crate::raft::types::{TypeConfig, Vote};
 use crate::steady::SteadyFile;
 
-/// Longest pause between two chunks, either way.
+/// The longest that either side waits for the next chunk to be sent or accepted.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time that installation may take after the last chunk.
+/// How long the sender waits for the installation to finish after the last chunk.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Chunks read ahead.
-const QUEUE_CHUNKS: usize = 4;
+/// The number of chunks that the sender reads ahead.
+const READ_AHEAD_CHUNKS: usize = 4;
 
 /// Why a snapshot could not be sent.
 enum SendError {
-    /// The call failed.
+    /// The gRPC call failed.
     Call(Status),
-    /// The files of this replica cannot be read.
+    /// This replica's snapshot files cannot be read.
     Read(io::Error),
 }
 
-/// Sends a snapshot and waits until it is installed or refused. `rebuild` is notified where it is damaged.
+/// Sends a snapshot and waits until the follower has installed or rejected it. Notifies `rebuild` if the snapshot is
+/// damaged.
 ///
 /// # Errors
-/// Where it could not be sent, or was not answered in time.
+/// Fails if the snapshot cannot be sent or the follower does not respond in time.
 pub async fn send(
     client: PeerClient,
     caller: peer::Caller,
@@ -68,18 +68,18 @@ pub async fn send(
 ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
     if snapshot.is_damaged() {
         rebuild.notify_one();
-        return Err(stream::refused(&Status::unavailable("the snapshot is damaged; another is to be built")));
+        return Err(stream::refused(&Status::unavailable("the snapshot is damaged; a new one will be built")));
     }
     let failed = match transfer(client, caller, vote, snapshot.clone()).await {
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
         Err(failed) => failed,
     };
-    let suspect = match &failed {
+    let may_be_damaged = match &failed {
         SendError::Call(status) => status.code() == Code::DataLoss,
         SendError::Read(_) => true,
     };
-    if suspect && !snapshot.is_damaged() {
-        verify_own(snapshot, rebuild).await;
+    if may_be_damaged && !snapshot.is_damaged() {
+        verify_local_snapshot(snapshot, rebuild).await;
     }
     Err(match failed {
         SendError::Call(status) => stream::refused(&status),
@@ -87,8 +87,8 @@ pub async fn send(
     })
 }
 
-/// Verifies the files of this replica after a receiver found damage.
-async fn verify_own(snapshot: SnapshotDir, rebuild: &Notify) {
+/// Verifies the local snapshot after a transfer suggested damage, and requests a rebuild if it is damaged.
+async fn verify_local_snapshot(snapshot: SnapshotDir, rebuild: &Notify) {
     let files = snapshot.clone();
     let verified =
         tokio::task::spawn_blocking(move || files.verify()).await.unwrap_or_else(|e| Err(io::Error::other(e)));
@@ -105,27 +105,27 @@ async fn transfer(
     vote: Vote,
     snapshot: SnapshotDir,
 ) -> Result<Bytes, SendError> {
-    let (parts, queue) = mpsc::channel(QUEUE_CHUNKS);
-    let feeder = tokio::spawn(feed(parts, caller, vote, snapshot));
-    // The answer comes after the last part is taken in, so the parts are fed while it is awaited; once all are out, it
-    // has a limit of its own.
+    let (parts, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
+    let feeder = tokio::spawn(send_parts(parts, caller, vote, snapshot));
+    // The response arrives only after the last part, so send the parts while waiting for it. Once they are all sent,
+    // the installation timeout applies.
     let call = client.install_snapshot(ReceiverStream::new(queue));
     tokio::pin!(call);
-    let answer = tokio::select! {
-        answer = &mut call => answer,
+    let response = tokio::select! {
+        response = &mut call => response,
         fed = feeder => match fed.unwrap_or_else(|error| Err(SendError::Read(io::Error::other(error)))) {
             Ok(()) => tokio::time::timeout(INSTALL_TIMEOUT, call)
                 .await
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded("the snapshot's installation is overdue"))),
-            // The receiver has ended the stream: its answer says why.
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for the snapshot to be installed"))),
+            // The receiver has ended the stream, so wait for its response to learn why.
             Err(SendError::Call(ended)) => tokio::time::timeout(CHUNK_TIMEOUT, call).await.unwrap_or(Err(ended)),
             Err(failed) => return Err(failed),
         },
     };
-    Ok(answer.map_err(SendError::Call)?.into_inner().body)
+    Ok(response.map_err(SendError::Call)?.into_inner().body)
 }
 
-async fn feed(
+async fn send_parts(
     parts: mpsc::Sender<peer::InstallSnapshotRequest>,
     caller: peer::Caller,
     vote: Vote,
@@ -137,10 +137,10 @@ async fn feed(
         meta: encode_meta(snapshot.meta()).into(),
         manifest: snapshot.manifest().encode().into(),
     };
-    put(&parts, Part::Head(head)).await?;
+    send_part(&parts, Part::Head(head)).await?;
     for entry in &snapshot.manifest().files {
         let file = peer::SnapshotFile { name: entry.name.clone(), length: entry.length };
-        put(&parts, Part::File(file)).await?;
+        send_part(&parts, Part::File(file)).await?;
         let mut file = Arc::new(File::open(snapshot.path().join(&entry.name)).map_err(SendError::Read)?);
         loop {
             let read = tokio::task::spawn_blocking(move || read_chunk(file)).await;
@@ -150,11 +150,11 @@ async fn feed(
             if chunk.is_empty() {
                 break;
             }
-            put(&parts, Part::Chunk(chunk)).await?;
+            send_part(&parts, Part::Chunk(chunk)).await?;
             failpoint::hit("net.snapshot.mid_send");
         }
     }
-    put(&parts, Part::End(peer::SnapshotEnd {})).await?;
+    send_part(&parts, Part::End(peer::SnapshotEnd {})).await?;
     drop(parts);
     Ok(())
 }
@@ -165,55 +165,68 @@ fn read_chunk(file: Arc<File>) -> (Arc<File>, io::Result<Bytes>) {
     (file, read.map(|_| chunk.into()))
 }
 
-async fn put(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> Result<(), SendError> {
+async fn send_part(parts: &mpsc::Sender<peer::InstallSnapshotRequest>, part: Part) -> Result<(), SendError> {
     let request = peer::InstallSnapshotRequest { part: Some(part) };
     match tokio::time::timeout(CHUNK_TIMEOUT, parts.send(request)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(SendError::Call(Status::aborted("the receiver ended the snapshot's stream"))),
-        Err(_) => Err(SendError::Call(Status::deadline_exceeded("the receiver does not take the snapshot's chunks"))),
+        Err(_) => Err(SendError::Call(Status::deadline_exceeded(
+            "timed out waiting for the receiver to accept a snapshot chunk",
+        ))),
     }
 }
 
-/// The first part of a snapshot's stream.
+/// Receives the header, which is the first part of a snapshot stream.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the stream ends, times out or does not begin with a header.
 pub async fn receive_head(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<peer::SnapshotHead, Status> {
-    match next(parts).await? {
+    match next_part(parts).await? {
         Part::Head(head) => Ok(head),
         Part::File(_) | Part::Chunk(_) | Part::End(_) => {
-            Err(Status::invalid_argument("a snapshot begins with its head"))
+            Err(Status::invalid_argument("the snapshot stream does not begin with a header"))
         }
     }
 }
 
-/// Receives the files of a snapshot and examines them. The folder is removed when the handle is dropped before it was installed.
+/// Receives and verifies the files of a snapshot. Their directory is deleted if the returned handle is dropped before
+/// the snapshot is installed.
 ///
 /// # Errors
-/// What is wrong with the stream or the disk; DATA_LOSS where what came is not what was announced.
+/// Fails if the stream is invalid or the files cannot be stored. Returns `DATA_LOSS` if the files do not match the
+/// manifest.
 pub async fn receive(
     shared: &Arc<Shared>,
     head: &peer::SnapshotHead,
     parts: &mut Streaming<peer::InstallSnapshotRequest>,
 ) -> Result<SnapshotDir, Status> {
-    let manifest = Manifest::decode(&head.manifest).map_err(bad)?;
-    let meta = decode_meta(&head.meta).map_err(bad)?;
+    let manifest = Manifest::decode(&head.manifest).map_err(invalid_argument_error)?;
+    let meta = decode_meta(&head.meta).map_err(invalid_argument_error)?;
     let path = shared.next_incoming();
-    tokio::fs::create_dir(&path).await.map_err(disk)?;
+    tokio::fs::create_dir(&path).await.map_err(storage_error)?;
     let snapshot = SnapshotDir::new(path.clone(), manifest.clone(), meta, true);
     let mut file: Option<SteadyFile> = None;
     loop {
-        match next(parts).await? {
-            Part::Head(_) => return Err(Status::invalid_argument("a second head")),
-            Part::File(begun) => {
+        match next_part(parts).await? {
+            Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
+            Part::File(file_header) => {
                 close(file.take()).await?;
-                if !manifest.files.iter().any(|entry| entry.name == begun.name && entry.length == begun.length) {
-                    return Err(Status::invalid_argument(format!("file `{}` is not in the manifest", begun.name)));
+                if !manifest
+                    .files
+                    .iter()
+                    .any(|entry| entry.name == file_header.name && entry.length == file_header.length)
+                {
+                    return Err(Status::invalid_argument(format!(
+                        "file `{}` is not in the manifest",
+                        file_header.name
+                    )));
                 }
-                file = Some(create(path.join(&begun.name)).await?);
+                file = Some(create(path.join(&file_header.name)).await?);
             }
             Part::Chunk(chunk) => {
-                let open = file.take().ok_or_else(|| Status::invalid_argument("bytes of no file"))?;
+                let open = file
+                    .take()
+                    .ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
                 file = Some(append(open, chunk).await?);
                 failpoint::hit("net.snapshot.mid_receive");
             }
@@ -231,15 +244,15 @@ async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<S
     match examined.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(()) => Ok(snapshot),
         Err(error) => {
-            tracing::error!(%error, "refusing the leader's snapshot: it is damaged or of another cluster");
+            tracing::error!(%error, "refusing the leader's snapshot: it is damaged or belongs to another cluster");
             Err(Status::data_loss(error.to_string()))
         }
     }
 }
 
-async fn next(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<Part, Status> {
+async fn next_part(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Result<Part, Status> {
     let message = tokio::time::timeout(CHUNK_TIMEOUT, parts.message()).await;
-    let message = message.map_err(|_| Status::deadline_exceeded("the sender's next chunk is overdue"))??;
+    let message = message.map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot chunk"))??;
     message.and_then(|request| request.part).ok_or_else(|| Status::aborted("the snapshot's stream ended early"))
 }
 
@@ -259,13 +272,13 @@ async fn close(file: Option<SteadyFile>) -> Result<(), Status> {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(disk)
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(storage_error)
 }
 
-fn bad(error: io::Error) -> Status {
+fn invalid_argument_error(error: io::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn disk(error: io::Error) -> Status {
+fn storage_error(error: io::Error) -> Status {
     Status::unavailable(format!("the snapshot cannot be stored: {error}"))
 }

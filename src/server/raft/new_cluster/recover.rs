@@ -1,6 +1,7 @@
-//! A new cluster from a replica that has survived the majority of the others.
+//! Creates a new cluster from a replica that survived the loss of the majority.
 //!
-//! The whole log is applied, also what is not known to be committed: an entry that was acknowledged may be among it.
+//! The whole log is applied, including entries that are not known to be committed, because some of them may have been
+//! acknowledged.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,51 +21,51 @@ use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
 use crate::raft::unfinished::{BEFORE_RECOVER, Origin};
 
-/// What a survivor has.
+/// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorSummary {
-    /// The cluster's id.
+    /// The id of the cluster that the replica belonged to.
     pub cluster: String,
-    /// The survivor's number in it.
+    /// The replica's id in that cluster.
     pub replica: u64,
-    /// Term of its last entry.
+    /// The term of the replica's last entry.
     pub term: u64,
-    /// Index of its last entry. Of several survivors, the one with the highest term has most, and among those the one with the
-    /// highest index.
+    /// The index of the replica's last entry. Among several survivors, the most complete one has the highest term, and
+    /// then the highest index.
     pub index: u64,
-    /// When its newest entry was written, in milliseconds since 1970.
+    /// The time of the replica's newest entry, in milliseconds since the Unix epoch.
     pub newest_ms: u64,
-    /// Number and peer endpoint of each replica that votes.
+    /// The id and peer endpoint of each voter.
     pub voters: Vec<(u64, String)>,
 }
 
-/// A stopped replica, whose data was read. Its folder stays as it is until [`Survivor::recover`].
+/// A stopped replica whose data has been loaded. Its data is not replaced until [`Survivor::recover`] is called.
 pub struct Survivor {
-    before: Predecessor,
+    predecessor: Predecessor,
     summary: SurvivorSummary,
 }
 
 impl Survivor {
-    /// Reads the replica's data folder.
+    /// Loads the data of the stopped replica.
     ///
     /// # Errors
-    /// [`NewClusterError`].
+    /// See [`NewClusterError`].
     pub async fn open(replica: &FirstReplica) -> Result<Survivor, NewClusterError> {
-        let (lock, place) = (replica.lock()?, replica.place());
-        if !place.exists() {
+        let (lock, replica_dir) = (replica.lock()?, replica.replica_dir());
+        if !replica_dir.exists() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
         let aside = replica.data_dir.join(BEFORE_RECOVER);
         if aside.exists() {
             return Err(NewClusterError::Recovered(aside));
         }
-        let mut log = LogStore::open(&place.join("log"), &LogOptions::default())?;
-        replica.check_room(0)?;
-        let folder = replica.begin_folder(Origin::Survivor)?;
-        // A copy: the old folder is kept.
-        install::link(&newest_state(&Folder::new(place.join("state")))?, &folder.database())?;
-        sync_files(&folder.database())?;
-        let database = Database::open(&folder.database(), false)?;
+        let mut log = LogStore::open(&replica_dir.join("log"), &LogOptions::default())?;
+        replica.check_free_space(0)?;
+        let directory = replica.begin_directory(Origin::Survivor)?;
+        // Work on a copy, so that the old directory is preserved.
+        install::link(&newest_state(&Folder::new(replica_dir.join("state")))?, &directory.database())?;
+        sync_files(&directory.database())?;
+        let database = Database::open(&directory.database(), false)?;
         let (mut state, mut record) = database.load()?;
         apply_log(&mut log, &database, &mut state, &mut record).await?;
         let last = log.get_log_state().await?.last_log_id.max(record.last_applied);
@@ -81,23 +82,26 @@ impl Survivor {
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
-        Ok(Survivor { before: Predecessor { folder, database, state, record, last, term, lock }, summary })
+        Ok(Survivor { predecessor: Predecessor { directory, database, state, record, last, term, lock }, summary })
     }
 
-    /// What it has.
+    /// Returns a summary of the replica's data.
     pub fn summary(&self) -> &SurvivorSummary {
         &self.summary
     }
 
-    /// Makes it a cluster of its own. The old folder is kept beside the new one.
+    /// Turns the replica into a new single-replica cluster. The old directory is kept next to the new one.
     ///
     /// # Errors
-    /// [`NewClusterError`]. Nothing was changed then, unless the file system fails at the last step.
+    /// See [`NewClusterError`]. Nothing is changed on failure, unless the file system fails in the last step.
     pub async fn recover(self, replica: &FirstReplica) -> Result<Successor, NewClusterError> {
-        alive::check_none(replica, replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)))
-            .await?;
-        let (folder, _lock, successor) = self.before.renew(replica).await?;
-        folder.take_place()?;
+        alive::ensure_none_running(
+            replica,
+            replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)),
+        )
+        .await?;
+        let (directory, _lock, successor) = self.predecessor.renew(replica).await?;
+        directory.replace_existing()?;
         Ok(successor)
     }
 }
@@ -107,17 +111,18 @@ fn voters(record: &AppliedRecord) -> Vec<(u64, String)> {
     record.membership.voter_ids().map(|id| (id, peer(id))).collect()
 }
 
-/// The folder of the database that counts, or of a snapshot that was being installed in its place.
-fn newest_state(folder: &Folder) -> io::Result<PathBuf> {
-    let current = folder.current()?.ok_or_else(|| invalid("the state folder names no database"))?;
-    let mut found = folder.snapshots()?;
-    found.push(folder.database(current));
-    let stands_at = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));
-    let newest = found.into_iter().filter_map(stands_at).max_by_key(|(last, _)| last.map(|last| last.index));
+/// Returns the directory with the newest state: the current database, or a snapshot that was being installed to replace
+/// it.
+fn newest_state(directory: &Folder) -> io::Result<PathBuf> {
+    let current = directory.current()?.ok_or_else(|| invalid("the state directory has no current database"))?;
+    let mut found = directory.snapshots()?;
+    found.push(directory.database(current));
+    let with_last_log_id = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));
+    let newest = found.into_iter().filter_map(with_last_log_id).max_by_key(|(last, _)| last.map(|last| last.index));
     newest.map(|(_, path)| path).ok_or_else(|| invalid("neither the state database nor a snapshot can be read"))
 }
 
-/// Applies everything that the log has beyond the state.
+/// Applies all log entries that the state does not include yet.
 async fn apply_log(
     log: &mut LogStore,
     database: &Database,

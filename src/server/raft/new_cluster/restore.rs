@@ -1,4 +1,4 @@
-//! A new cluster from a backup.
+//! Creates a new cluster from a backup.
 
 use std::fs;
 use std::io::{self, Read};
@@ -18,29 +18,29 @@ use crate::raft::state::shared::cluster_of;
 use crate::raft::types::term_of;
 use crate::raft::unfinished::Origin;
 
-/// What a backup holds.
+/// A summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// The cluster's id.
+    /// The id of the cluster that was backed up.
     pub cluster: String,
-    /// The last revision.
+    /// The last revision that the backup includes.
     pub revision: u64,
-    /// When it was written, in milliseconds since 1970.
+    /// The time of the backup's last revision, in milliseconds since the Unix epoch.
     pub newest_ms: u64,
-    /// How many pools there are.
+    /// The number of pools.
     pub pools: usize,
-    /// How many workers.
+    /// The number of workers.
     pub workers: usize,
-    /// And how many of them are leased.
+    /// The number of workers that are leased.
     pub leased: usize,
 }
 
-/// Unpacks a backup into `folder`, which is empty, and loads its state, as a restore does.
+/// Verifies a backup by unpacking it into the empty `directory` and loading its state, as a restore would.
 ///
 /// # Errors
-/// `InvalidData` where the backup could not be restored; else any of the file system.
-pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSummary> {
-    let (_, state, record) = unpack(backup, folder)?;
+/// Returns `InvalidData` if the backup could not be restored, or any file system error.
+pub fn examine(backup: Archive<impl Read>, directory: &Path) -> io::Result<BackupSummary> {
+    let (_, state, record) = unpack(backup, directory)?;
     Ok(BackupSummary {
         cluster: cluster_of(&state),
         revision: record.revision(),
@@ -51,48 +51,50 @@ pub fn examine(backup: Archive<impl Read>, folder: &Path) -> io::Result<BackupSu
     })
 }
 
-/// Makes the data folder of a replica that is its own cluster, with the state of a backup.
+/// Creates the data directory of a new single-replica cluster from a backup.
 ///
 /// # Errors
-/// [`NewClusterError`]. Nothing was changed then.
+/// See [`NewClusterError`]. Nothing is changed on failure.
 pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Result<Successor, NewClusterError> {
     let lock = replica.lock()?;
-    if replica.place().exists() {
-        return Err(NewClusterError::Occupied(replica.place().display().to_string()));
+    if replica.replica_dir().exists() {
+        return Err(NewClusterError::Occupied(replica.replica_dir().display().to_string()));
     }
-    replica.check_room(backup.length())?;
-    // From here on a replica that is started before this has ended says so, and is not taken for an empty one.
-    let folder = replica.begin_folder(Origin::Backup)?;
-    alive::check_none(replica, &replica.listed).await?;
-    let path = folder.database();
+    replica.check_free_space(backup.length())?;
+    // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
+    // empty.
+    let directory = replica.begin_directory(Origin::Backup)?;
+    alive::ensure_none_running(replica, &replica.listed).await?;
+    let path = directory.database();
     fs::create_dir(&path)?;
     let (database, state, record) = unpack(backup, &path).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => NewClusterError::Backup(error),
         _ => NewClusterError::Io(error),
     })?;
-    // Settings that name only this replica are for practice, beside the cluster that the backup is of.
+    // Skip this check if the settings list only this replica. That is a practice restore, which may run alongside the
+    // original cluster.
     if replica.listed.len() > 1 {
-        alive::check_none(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
+        alive::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
-    let before = Predecessor { folder, database, state, record, last, term, lock };
-    let (folder, _lock, successor) = before.renew(replica).await?;
-    folder.move_into_place()?;
+    let predecessor = Predecessor { directory, database, state, record, last, term, lock };
+    let (directory, _lock, successor) = predecessor.renew(replica).await?;
+    directory.move_into_place()?;
     Ok(successor)
 }
 
-/// Unpacks a backup, and loads what it holds.
-fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, State, AppliedRecord)> {
-    let manifest = backup.unpack(Some(folder))?;
-    // Before it is opened: an open database drops files of its own accord.
-    sync_files(folder)?;
-    let database = Database::open(folder, false).map_err(|error| {
-        // RocksDB says it only in words. The backup may be good.
+/// Unpacks a backup into `directory` and loads its state.
+fn unpack(backup: Archive<impl Read>, directory: &Path) -> io::Result<(Database, State, AppliedRecord)> {
+    let manifest = backup.unpack(Some(directory))?;
+    // Sync before opening the database, because an open database may delete files at any time.
+    sync_files(directory)?;
+    let database = Database::open(directory, false).map_err(|error| {
+        // RocksDB reports a full disk only in the message text. The backup itself may be fine.
         if error.to_string().contains("No space left on device") {
-            let text = format!("{} has no room for the state of the backup", folder.display());
+            let text = format!("{} has no room for the state of the backup", directory.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
         }
-        invalid(format!("the backup does not open: {error}"))
+        invalid(format!("the backup cannot be opened: {error}"))
     })?;
     let (state, record) = database.load()?;
     check_content(&manifest, &state, &record)?;
@@ -102,14 +104,14 @@ fn unpack(backup: Archive<impl Read>, folder: &Path) -> io::Result<(Database, St
 fn check_content(manifest: &Manifest, state: &State, record: &AppliedRecord) -> io::Result<()> {
     let (term, cluster) = (record.last_applied.as_ref().map_or(0, term_of), cluster_of(state));
     if cluster.is_empty() {
-        return Err(invalid("the backup is of a replica that was in no cluster yet"));
+        return Err(invalid("the backup was taken from a replica that had not joined a cluster yet"));
     }
     if state.feature_level() > FEATURE_LEVEL {
         let level = state.feature_level();
         return Err(invalid(format!("the backup has feature level {level}, which needs a later release of remuda")));
     }
     if (manifest.revision, manifest.term, &manifest.cluster) != (record.revision(), term, &cluster) {
-        return Err(invalid("the backup is damaged: it holds another state than its manifest says"));
+        return Err(invalid("the backup is damaged: its state does not match its manifest"));
     }
     Ok(())
 }

@@ -1,16 +1,17 @@
-//! Building a snapshot: a RocksDB checkpoint of the live database, described and given its name. One for a backup gets none.
+//! Builds snapshots as RocksDB checkpoints of the live database, both for Raft and for backups.
 //!
-//! Runs beside apply. The checkpoint flushes memory to files and links them, so the rows it claims are durable before
-//! the log is purged on its account; what it claims is read from the checkpoint itself.
+//! A snapshot is built concurrently with applying entries. The checkpoint flushes memory to files and links them, so
+//! its rows are durable before the log is purged up to it. Its metadata is read from the checkpoint itself. A snapshot
+//! for a backup keeps its temporary name.
 //!
 //! ```text
 //!   building-<n>/  ── checkpoint ── manifest ── sync ──rename──>  snap-<index>-<term>/
 //! ```
 //!
-//! Invariants
-//! * After a kill at any point the folder holds the old snapshot, or the new one whole; the old one may be gone only if it
-//!   was damaged.
-//! * A failed try leaves nothing.
+//! # Invariants
+//! * After a crash at any point, the directory holds either the old snapshot or the complete new one. The old one can
+//!   be missing only if it was damaged.
+//! * A failed attempt leaves nothing behind.
 
 use std::fs;
 use std::io;
@@ -46,7 +47,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let _exclusive = self.shared.snapshots.lock().await;
         let shared = Arc::clone(&self.shared);
         let building = shared.folder.building(shared.next_attempt());
-        let work = move || build(&shared, &building).inspect_err(|_| clear(&building));
+        let work = move || build(&shared, &building).inspect_err(|_| remove_failed_attempt(&building));
         let built = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?;
         let snapshot = built?;
         let meta = snapshot.meta().clone();
@@ -54,8 +55,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Removes what a failed try made: the disk may be full of it.
-fn clear(building: &Path) {
+/// Deletes the files of a failed attempt, which may be filling the disk.
+fn remove_failed_attempt(building: &Path) {
     if let Err(error) = fs::remove_dir_all(building)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -67,40 +68,42 @@ fn clear(building: &Path) {
     }
 }
 
-/// Takes a snapshot for a backup. Followers are never sent it, and its folder goes with the last handle.
+/// Takes a snapshot for a backup. It is never sent to followers, and its directory is deleted when the last handle is
+/// dropped.
 ///
 /// # Errors
-/// Any of the file system and of RocksDB.
+/// Returns any file system or RocksDB error.
 pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     let _exclusive = shared.snapshots.lock().await;
     let shared = Arc::clone(shared);
-    let place = shared.folder.building(shared.next_attempt());
+    let path = shared.folder.building(shared.next_attempt());
     let work = move || {
-        let written = write_checkpoint(&shared, &place);
-        // Reading all of it takes long. The replica may end meanwhile, and close its database.
+        let written = write_checkpoint(&shared, &path);
+        // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.
         drop(shared);
-        let described = written.and_then(|(meta, cluster)| Ok((describe(&place, &meta, cluster)?, meta)));
-        let (manifest, meta) = described.inspect_err(|_| clear(&place))?;
-        Ok(SnapshotDir::new(place, manifest, meta, true))
+        let described = written.and_then(|(meta, cluster)| Ok((describe(&path, &meta, cluster)?, meta)));
+        let (manifest, meta) = described.inspect_err(|_| remove_failed_attempt(&path))?;
+        Ok(SnapshotDir::new(path, manifest, meta, true))
     };
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Writes the state as it is now into a new folder. What it claims is read from there.
-fn write_checkpoint(shared: &Shared, place: &Path) -> io::Result<(SnapshotMeta, String)> {
-    if place.exists() {
-        fs::remove_dir_all(place)?;
+/// Writes a checkpoint of the current state to `path`. Returns the metadata read from that checkpoint, and the cluster
+/// id.
+fn write_checkpoint(shared: &Shared, path: &Path) -> io::Result<(SnapshotMeta, String)> {
+    if path.exists() {
+        fs::remove_dir_all(path)?;
     }
     shared.write_rows()?;
     let database = Arc::clone(&shared.open.read().database);
-    Checkpoint::new(database.db()).map_err(storage)?.create_checkpoint(place).map_err(storage)?;
+    Checkpoint::new(database.db()).map_err(storage)?.create_checkpoint(path).map_err(storage)?;
     failpoint::hit("state.snapshot.after_checkpoint");
-    Ok((read_meta(place)?, shared.read(super::shared::cluster_of)))
+    Ok((read_meta(path)?, shared.read(super::shared::cluster_of)))
 }
 
-fn describe(place: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
+fn describe(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
     let (revision, term) = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
-    Manifest::describe(place, cluster, revision, term)
+    Manifest::describe(path, cluster, revision, term)
 }
 
 fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
@@ -111,42 +114,42 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     manifest.write(building)?;
     sync_files(building)?;
     failpoint::hit("state.snapshot.before_rename");
-    let kept = match &meta.last_log_id {
+    let final_path = match &meta.last_log_id {
         Some(id) => shared.folder.snapshot(id),
         None => shared.folder.snapshot(&crate::raft::types::log_id(0, 0)),
     };
     let current = shared.newest.lock().clone();
-    if let Some(current) = current.filter(|current| current.path() == kept && !current.is_damaged()) {
-        // Nothing was applied since the last one: it is the same state, and a peer may be reading it.
+    if let Some(current) = current.filter(|current| current.path() == final_path && !current.is_damaged()) {
+        // Nothing was applied since the last snapshot. Keep that one, because a peer may be reading it.
         fs::remove_dir_all(building)?;
         return Ok(current);
     }
-    if kept.exists() {
-        fs::remove_dir_all(&kept)?;
+    if final_path.exists() {
+        fs::remove_dir_all(&final_path)?;
     }
-    fs::rename(building, &kept)?;
+    fs::rename(building, &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.snapshot.after_rename");
-    let snapshot = SnapshotDir::new(kept, manifest, meta, false);
+    let snapshot = SnapshotDir::new(final_path, manifest, meta, false);
     replace_newest(shared, snapshot.clone());
     shared.metrics.snapshot_build_seconds.observe(started.elapsed().as_secs_f64());
     tracing::info!(revision, term, took_ms = started.elapsed().as_millis() as u64, "built a snapshot");
     Ok(snapshot)
 }
 
-/// Makes `snapshot` the one to send; its predecessor is removed after the last transfer of it.
+/// Makes `snapshot` the one that is sent to followers. The previous snapshot is deleted after its last transfer ends.
 pub(super) fn replace_newest(shared: &Shared, snapshot: SnapshotDir) {
     let mut newest = shared.newest.lock();
-    let same_place = newest.as_ref().is_some_and(|newest| newest.path() == snapshot.path());
-    if same_place && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
+    let same_path = newest.as_ref().is_some_and(|newest| newest.path() == snapshot.path());
+    if same_path && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
         return;
     }
-    // Whatever was wrong with the last one, here is another. openraft passes over requests while one is being built, so nobody
-    // else takes the need back.
+    // This snapshot satisfies any pending need for a new one. Clear the flag here, because openraft ignores requests
+    // that arrive during a build.
     shared.snapshot_needed.store(false, Ordering::Relaxed);
     shared.metrics.newest_snapshot(&snapshot);
-    // A damaged one in the same place has given up its folder already.
-    if let Some(old) = newest.replace(snapshot).filter(|_| !same_place) {
+    // If a damaged snapshot had the same path, its directory has already been replaced and must not be deleted.
+    if let Some(old) = newest.replace(snapshot).filter(|_| !same_path) {
         old.supersede();
     }
 }

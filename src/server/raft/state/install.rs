@@ -1,17 +1,19 @@
-//! Installing a snapshot: a folder of verified files becomes the state, in one atomic step.
+//! Installs a snapshot, atomically replacing the state with a directory of verified files.
 //!
 //! ```text
 //!   incoming-<n>/ ──verify, rename──> snap-<index>-<term>/ ──link──> db-<n+1>/ ──pointer──> the state
 //!       (1)                                 (2)                        (3)        (4)
 //! ```
 //!
-//! Killed before (4), the replica starts with its old database; if (2) was reached, openraft finds a snapshot ahead of
-//! the state and installs it then. Killed after (4), it starts with the new one. The checkpoint's files are linked, not
-//! moved, so that the snapshot can be sent on; files that RocksDB would append to are copied.
+//! After a crash before step 4, the replica starts with its old database. If step 2 had completed, openraft then finds
+//! a snapshot that is ahead of the state and installs it. After step 4, the replica starts with the new database. The
+//! checkpoint's files are linked instead of moved, so that the snapshot can still be sent to others. Files that RocksDB
+//! would append to are copied.
 //!
-//! Invariants
-//! * Memory, database and `applied` change together as seen through `Shared`: readers wait for the swap.
-//! * What is installed says of itself exactly what its sender claimed.
+//! # Invariants
+//! * As seen through `Shared`, the in-memory state, the database and `applied` change together, because readers wait
+//!   for the swap.
+//! * The metadata stored in an installed snapshot matches exactly what its sender claimed.
 
 use std::fs;
 use std::io;
@@ -26,23 +28,23 @@ use super::database::Database;
 use super::folder::{sync_files, sync_folder};
 use super::manifest::{MANIFEST, SnapshotDir, read_meta};
 use super::record::AppliedRecord;
-use super::shared::{Applied, Open, Shared, cluster_of};
+use super::shared::{Applied, CurrentDatabase, Shared, cluster_of};
 use crate::failpoint;
 use crate::raft::types::{SnapshotMeta, term_of};
 
-/// Replaces the state by `snapshot`; durable when it returns.
+/// Replaces the state with `snapshot`. The change is durable when this returns.
 ///
 /// # Errors
-/// `InvalidData` where the files are not what the manifest and `meta` say; the old state then stands.
+/// Returns `InvalidData` if the files do not match the manifest and `meta`. The old state is kept in that case.
 pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let _installing = InstallGuard::begin(shared);
     let _exclusive = shared.snapshots.lock().await;
     let (worker, meta) = (Arc::clone(shared), meta.clone());
-    let done = tokio::task::spawn_blocking(move || install_now(&worker, &meta, snapshot)).await;
-    done.map_err(io::Error::other)?
+    let result = tokio::task::spawn_blocking(move || install_blocking(&worker, &meta, snapshot)).await;
+    result.map_err(io::Error::other)?
 }
 
-/// Says for as long as it lives that a snapshot is being installed.
+/// A guard that records that a snapshot installation is in progress until it is dropped.
 struct InstallGuard<'a>(&'a Shared);
 
 impl<'a> InstallGuard<'a> {
@@ -58,10 +60,11 @@ impl Drop for InstallGuard<'_> {
     }
 }
 
-/// Checks a snapshot that was received, before it is passed on: a replica that installs a damaged one ends.
+/// Verifies a received snapshot before it is passed to openraft, because installing a damaged one would stop the
+/// replica.
 ///
 /// # Errors
-/// What is wrong with it. It is the sender's matter.
+/// Fails if the snapshot is damaged or belongs to another cluster. It is up to the sender to fix that.
 pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     check_cluster(shared, snapshot)?;
     snapshot.verify()
@@ -70,68 +73,73 @@ pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()>
 fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     let (ours, theirs) = (shared.read(cluster_of), &snapshot.manifest().cluster);
     if !ours.is_empty() && *theirs != ours {
-        return Err(invalid(format!("the snapshot is of cluster `{theirs}`, this is `{ours}`")));
+        return Err(invalid(format!(
+            "the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`"
+        )));
     }
     Ok(())
 }
 
-fn install_now(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
+fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let started = Instant::now();
     if snapshot.meta() != meta {
-        return Err(invalid(format!("the snapshot stands at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
+        return Err(invalid(format!("the snapshot ends at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
     }
-    let kept = keep(shared, snapshot)?;
+    let kept = persist_snapshot(shared, snapshot)?;
     let number = shared.open.read().number + 1;
     let path = shared.folder.database(number);
     if path.exists() {
         fs::remove_dir_all(&path)?;
     }
     link(kept.path(), &path)?;
-    // Before it is opened: an open database drops files of its own accord. What it writes from here on it syncs itself.
+    // Sync before opening the database, because an open database may delete files at any time. RocksDB syncs its later
+    // writes itself.
     sync_files(&path)?;
     let database = Arc::new(Database::open(&path, false)?);
     database.set_identity(&shared.identity)?;
     let (state, record) = database.load()?;
     if record.meta() != *meta {
-        return Err(invalid("the database differs from the snapshot's meta".to_owned()));
+        return Err(invalid("the database does not match the snapshot's metadata".to_owned()));
     }
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.before_switch");
     shared.folder.switch(number)?;
     failpoint::hit("state.install.after_switch");
     let revision = record.revision();
-    swap(shared, Open::new(number, database)?, state, record);
+    swap_state(shared, CurrentDatabase::new(number, database)?, state, record);
     replace_newest(shared, kept);
     shared.metrics.snapshot_install_seconds.observe(started.elapsed().as_secs_f64());
     tracing::info!(revision, took_ms = started.elapsed().as_millis() as u64, "installed a snapshot");
     Ok(())
 }
 
-/// Verifies the files and gives the folder its lasting name.
-fn keep(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
+/// Verifies the snapshot's files and moves its directory to its permanent name.
+fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
     check_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
     manifest.verify(snapshot.path())?;
-    let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot is of nothing".to_owned()))?;
-    let place = shared.folder.snapshot(&id);
-    if place == snapshot.path() {
+    let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot contains no log entries".to_owned()))?;
+    let final_path = shared.folder.snapshot(&id);
+    if final_path == snapshot.path() {
         return Ok(snapshot);
     }
     manifest.write(snapshot.path())?;
     sync_files(snapshot.path())?;
     failpoint::hit("state.install.before_keep");
-    if place.exists() {
-        // The same entry, so the same state. Its folder may be in the middle of being sent: it stays.
-        return super::manifest::open(&place);
+    if final_path.exists() {
+        // An existing snapshot at the same entry has the same state. Keep it, because it may be in the middle of a
+        // transfer.
+        return super::manifest::open(&final_path);
     }
-    fs::rename(snapshot.path(), &place)?;
+    fs::rename(snapshot.path(), &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.after_keep");
-    let meta = read_meta(&place)?;
-    Ok(SnapshotDir::new(place, manifest, meta, false))
+    let meta = read_meta(&final_path)?;
+    Ok(SnapshotDir::new(final_path, manifest, meta, false))
 }
 
-/// Makes a database folder out of a checkpoint's: table files are never changed and can be shared.
+/// Creates a database directory from a checkpoint. Table files are immutable and are hard-linked, and other files are
+/// copied.
 pub(in crate::raft) fn link(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for item in fs::read_dir(from)? {
@@ -149,15 +157,15 @@ pub(in crate::raft) fn link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn swap(shared: &Shared, open: Open, state: State, record: AppliedRecord) {
+fn swap_state(shared: &Shared, open: CurrentDatabase, state: State, record: AppliedRecord) {
     let revision = Revision(record.revision());
     let term = record.last_applied.as_ref().map_or(0, term_of);
-    let mut hot = shared.hot.write();
+    let mut registry = shared.registry.write();
     let old = std::mem::replace(&mut *shared.open.write(), open);
-    let replaced = std::mem::replace(&mut *hot, state);
+    let replaced = std::mem::replace(&mut *registry, state);
     *shared.record.lock() = record;
-    drop(hot);
-    // A million workers take long to be dropped: readers need not wait for that.
+    drop(registry);
+    // Dropping a million workers is slow, so do it after releasing the lock.
     drop(replaced);
     old.database.retire();
     shared.sink.jumped(revision);

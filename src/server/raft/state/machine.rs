@@ -1,21 +1,21 @@
-//! The state machine as openraft drives it: committed entries in, answers and events out.
+//! The state machine that openraft drives. It applies committed entries and produces results and events. All decisions
+//! are made by `registry::apply`, and none may depend on this replica's clock.
 //!
-//! Each entry is applied to memory and its caller answered at once; then its events are published and its revision is
-//! announced. Its rows go to the database with those of later entries, see `Shared::write_rows`: under load most rows change
-//! several times, or come and go, before they are read. Meanwhile further entries are applied. A crash loses nothing: the log
-//! still has the entries, and the database says where to go on.
+//! Each entry is applied in memory and its caller gets the result immediately. Its events are then published and its
+//! revision is announced. Its rows are written to the database later, together with those of other entries (see
+//! `Shared::write_rows`), because under load most rows change several times or are deleted before they are read. More
+//! entries are applied during that write. A crash loses nothing, because the log still has the entries and the database
+//! records where to resume.
 //!
-//! What may take long, such as a session of a thousand workers, is done by `run_blocking` (`raft_runtime.rs`): it takes all
-//! replicas as long, and while none of them attended to the network each would take the leader for dead. For the same reason a
-//! replica that has many entries to catch up with gives its thread back after each few milliseconds.
+//! Slow work, such as opening a session with a thousand workers, runs in `run_blocking` (`raft_runtime.rs`). It takes
+//! equally long on all replicas, and if none of them served the network meanwhile, each would conclude that the leader
+//! is dead. For the same reason, a replica that is catching up yields its thread every few milliseconds.
 //!
-//! Invariants
-//! * Entries are applied in the order of their indices, each once per run of the process.
-//! * What replaced a part of the log is on disk before the state may hold it: else a power cut could leave a state that
-//!   contradicts its log.
-//! * Events are published in revision order, every entry's exactly once, those of blank entries as empty.
-//!
-//! Never here: a decision, or a clock that one could depend on; `registry::apply` decides.
+//! # Invariants
+//! * Entries are applied in index order, each once per run of the process.
+//! * A log truncation is on disk before the entries that replace the truncated ones are applied. Otherwise a power
+//!   failure could leave a state that contradicts its log.
+//! * Each entry's events are published exactly once, in revision order. Blank entries are published with no events.
 
 use std::io;
 use std::sync::Arc;
@@ -39,61 +39,63 @@ use crate::raft::types::{Answer, Entry, LogId, Payload, SnapshotMeta, StoredMemb
 use crate::raft::view::{AppliedEntry, EntryCommands};
 use crate::raft_runtime::run_blocking;
 
-/// Entries applied before they are published: bounds how long callers' reads lag behind their answers.
+/// The maximum number of entries to apply before publishing them. This limits how far reads can lag behind the results
+/// that callers have received.
 pub(crate) const APPLY_CHUNK_ENTRIES: usize = 64;
-/// Events that take long to be published: each may be a line of the log.
-const MANY_EVENTS: usize = 256;
-/// After so long other tasks have their turn: a small part of the time between two heartbeats.
-const TURN: Duration = Duration::from_millis(5);
+/// The number of events from which publishing counts as blocking work, because each event may write a log line.
+const BLOCKING_PUBLISH_EVENTS: usize = 256;
+/// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
+const YIELD_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Applies what is committed.
+/// The Raft state machine, which applies committed entries to the registry.
 pub struct StateMachine {
     shared: Arc<Shared>,
     log: LogHandle,
     unpublished: Vec<AppliedEntry>,
     marks: Vec<Mark>,
-    /// Writes rows to the database.
+    /// The background task that is writing rows to the database, if any.
     writing: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl StateMachine {
-    /// The state machine over `shared`, beside `log`.
+    /// Creates a state machine that applies the entries of `log` to `shared`.
     pub fn new(shared: Arc<Shared>, log: LogHandle) -> StateMachine {
         StateMachine { shared, log, unpublished: Vec::new(), marks: Vec::new(), writing: None }
     }
 
-    /// Applies one entry to memory. Returns the answers to its commands only if they are awaited here.
-    fn step(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
+    /// Applies one entry in memory. The results of its commands are returned only if `awaited` is `true`.
+    fn apply_entry(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
         let id = entry.log_id;
         let (revision, term) = (Revision(id.index), term_of(&id));
         let mut answer = Answer { revision: id.index, term, ..Answer::default() };
-        let (mut events, mut ordered, mut executed, mut is_mark, mut small) = (Vec::new(), None, None, false, true);
+        let (mut events, mut decoded_frame, mut executed, mut is_mark, mut is_small) =
+            (Vec::new(), None, None, false, true);
         let frame = match &entry.payload {
             EntryPayload::Normal(payload) => {
-                Some(Frame::decode(payload.bytes()).map_err(|error| unknown(&id, payload, &error))?)
+                Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
-        let mut hot = self.shared.change();
+        let mut registry = self.shared.lock_for_write();
         let mut record = self.shared.record.lock();
         let last = record.last_applied.as_ref();
         assert!(last.is_none_or(|last| id.index > last.index), "entries are applied in order, each once");
         match (entry.payload, frame) {
             (EntryPayload::Membership(membership), _) => {
-                // A joint membership is followed by the one that it leads to.
+                // Skip a joint membership, because the final membership always follows it.
                 if let [voters] = membership.get_joint_config().as_slice() {
-                    remuda_registry::apply_membership(&mut hot, voters.iter().copied().map(ReplicaId).collect());
+                    remuda_registry::apply_membership(&mut registry, voters.iter().copied().map(ReplicaId).collect());
                 }
                 record.membership = StoredMembership::new(Some(id), membership);
             }
             (EntryPayload::Normal(payload), Some(mut frame)) => {
                 let asked = frame.requests.len();
                 if failpoint::fails("state.apply.corrupt") {
-                    frame.requests.push(defect(self.shared.identity.replica));
+                    frame.requests.push(diverging_request(self.shared.identity.replica));
                 }
-                small = frame.requests.iter().all(|request| request.command.is_small());
-                let mut apply = || remuda_registry::apply(&mut hot, revision, term, &frame);
-                let mut applied = if small { apply() } else { run_blocking(apply) };
+                is_small = frame.requests.iter().all(|request| request.command.is_small());
+                let mut apply = || remuda_registry::apply(&mut registry, revision, term, &frame);
+                let mut applied = if is_small { apply() } else { run_blocking(apply) };
                 applied.results.truncate(asked);
                 is_mark = applied.mark;
                 if awaited {
@@ -103,40 +105,41 @@ impl StateMachine {
                 events = applied.events;
                 let (results, repeated, ends) = (applied.results, applied.repeated, applied.ends);
                 let bytes = payload.bytes().clone();
-                (ordered, executed) =
+                (decoded_frame, executed) =
                     (Some(frame), Some(Arc::new(EntryCommands { frame: bytes, results, repeated, ends })));
             }
             (EntryPayload::Blank | EntryPayload::Normal(_), _) => {}
         }
         record.last_applied = Some(id);
-        let of_each_entry = self.shared.entry_digests.load(Ordering::Relaxed);
-        let digest = (is_mark || of_each_entry).then(|| {
+        let digest_every_entry = self.shared.entry_digests.load(Ordering::Relaxed);
+        let digest = (is_mark || digest_every_entry).then(|| {
             let mut settle = || {
-                hot.settle_digest();
-                hot.digest()
+                registry.settle_digest();
+                registry.digest()
             };
-            // A mark alone has to settle all that changed since rows were written last.
-            if small && of_each_entry { settle() } else { run_blocking(settle) }
+            // Without per-entry digests, a mark has to hash everything that changed since rows were last written, which
+            // may be slow.
+            if is_small && digest_every_entry { settle() } else { run_blocking(settle) }
         });
         if let Some(digest) = digest.filter(|_| is_mark) {
             self.marks.push(Mark { revision, digest });
         }
-        let log_time = hot.log_time();
-        drop((record, hot));
+        let log_time = registry.log_time();
+        drop((record, registry));
         let (events, again) = (events.into(), id.index <= self.log.committed_at_open());
-        let frame = ordered;
+        let frame = decoded_frame;
         self.unpublished.push(AppliedEntry { revision, term, log_time, digest, events, frame, executed, again });
         Ok(answer)
     }
 
-    /// Announces what was applied since the last call.
+    /// Publishes the entries that were applied since the last call.
     fn publish(&mut self) {
         let Some(last) = self.unpublished.last() else { return };
         let applied = Applied { revision: last.revision, term: last.term };
         let events: usize = self.unpublished.iter().map(|published| published.events.len()).sum();
         let (unpublished, sink) = (self.unpublished.drain(..), &self.shared.sink);
         let publish = || unpublished.for_each(|published| sink.published(published));
-        if events < MANY_EVENTS {
+        if events < BLOCKING_PUBLISH_EVENTS {
             publish()
         } else {
             run_blocking(publish)
@@ -148,8 +151,10 @@ impl StateMachine {
         }
     }
 
-    /// Has what has gathered written to the database, if it is time. The last write must have ended by then: so a disk that hangs
-    /// is noticed as the stall of this state machine, and changes do not gather without bound.
+    /// Starts writing the buffered rows to the database if that is due.
+    ///
+    /// It first waits for the previous write to finish. A hung disk therefore shows up as a stalled state machine, and
+    /// changes cannot accumulate without bound.
     async fn write_rows(&mut self) -> io::Result<()> {
         let is_due = self.shared.rows_are_due();
         if let Some(writing) = self.writing.take_if(|writing| is_due || writing.is_finished()) {
@@ -159,20 +164,21 @@ impl StateMachine {
             let (shared, (taken, are_taken)) = (Arc::clone(&self.shared), oneshot::channel());
             let write = move || shared.write_rows_and(|| drop(taken));
             self.writing = Some(tokio::task::spawn_blocking(write));
-            // Until then it would be time again after the next entry.
+            // Wait until the changes have been taken, or another write would be due after the next entry.
             let _: Result<(), RecvError> = are_taken.await;
         }
         Ok(())
     }
 }
 
-/// For tests: makes a row that no other replica has, as a defect of apply would.
-fn defect(replica: u64) -> Request {
+/// Returns a request that creates a pool only on this replica. Tests use it to simulate a bug that makes the state
+/// diverge.
+fn diverging_request(replica: u64) -> Request {
     let pool = PoolId::from(format!("only-on-{replica}"));
     Request::unmarked(Command::CreatePool { pool, spec: Box::default(), actor: "a defect".into() })
 }
 
-fn unknown(id: &LogId, payload: &Payload, error: &remuda_registry::frame::FrameError) -> io::Error {
+fn undecodable_entry_error(id: &LogId, payload: &Payload, error: &remuda_registry::frame::FrameError) -> io::Error {
     let text =
         format!("this version of remuda does not understand log entry {id} ({payload}) and stops before it: {error}");
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -191,30 +197,31 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        // What these entries replaced was truncated before they were appended. RocksDB may flush the state at any moment.
+        // RocksDB may flush the state at any time, so any truncation that preceded these entries must be on disk first.
         self.log.truncations_synced().await?;
-        let mut turn = Instant::now();
+        let mut last_yield = Instant::now();
         while let Some((entry, responder)) = entries.try_next().await? {
-            let answer = self.step(entry, responder.is_some())?;
+            let answer = self.apply_entry(entry, responder.is_some())?;
             if let Some(responder) = responder {
                 responder.send(answer);
             }
-            let over = turn.elapsed() >= TURN;
-            if over || self.unpublished.len() >= APPLY_CHUNK_ENTRIES {
+            let should_yield = last_yield.elapsed() >= YIELD_INTERVAL;
+            if should_yield || self.unpublished.len() >= APPLY_CHUNK_ENTRIES {
                 self.publish();
             }
-            if over {
+            if should_yield {
                 self.write_rows().await?;
                 tokio::task::yield_now().await;
-                turn = Instant::now();
+                last_yield = Instant::now();
             }
         }
         self.publish();
         self.write_rows().await
     }
 
-    /// Below the disk reserve no snapshot is begun by policy: it would need space to free space, and a failed one ends the
-    /// replica. The log grows meanwhile. openraft counts a refused one as built, so the guard has it made up for.
+    /// Skips a routine snapshot while free disk space is below the reserve, because building one needs space and a
+    /// failure would stop the replica. The log grows meanwhile. openraft counts a skipped snapshot as built, so the
+    /// disk guard triggers it again later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let needed = self.shared.snapshot_needed.swap(false, Ordering::Relaxed);
         if !force && !needed && self.shared.disk_is_low.load(Ordering::Relaxed) {

@@ -1,10 +1,11 @@
-//! What the state machine shares with readers: the registry in memory, the open database, how far both are.
+//! The state that the state machine shares with readers: the in-memory registry, the open database, and the progress of
+//! each.
 //!
-//! Invariants
-//! * `applied` is moved after memory holds the entry, and rows are read only after what memory has was written: so a
-//!   caller that waited for a revision finds it in either.
+//! # Invariants
+//! * `applied` advances only after an entry is in memory, and pending changes are written before rows are read. A
+//!   caller that has waited for a revision therefore finds it in both places.
 //! * Only the state machine changes the registry.
-//! * Batches reach the database in the order in which they were taken, each with the entry that it ends at.
+//! * Batches reach the database in the order in which they were taken, each with a record of its last entry.
 
 use std::io;
 use std::sync::Arc;
@@ -27,21 +28,21 @@ use crate::raft::types::{Identity, LogId, Membership};
 use crate::raft::view::Sink;
 use crate::raft_runtime::run_blocking;
 
-/// How far this replica has applied.
+/// The last entry that this replica has applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The last entry applied; zero before any.
+    /// The revision of the last applied entry, or 0 if there is none.
     pub revision: Revision,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: u64,
 }
 
-/// The digest of this replica at a mark.
+/// This replica's state digest at a *mark*, an entry at which the replicas compare their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// The entry that is the mark.
+    /// The revision of the mark.
     pub revision: Revision,
-    /// The state's digest after it.
+    /// The digest of the state after the mark was applied.
     pub digest: Digest,
 }
 
@@ -49,45 +50,47 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// How many changed rows are buffered under load before they are written: a few MB at least, tens of MB at most. If busy
-    /// replicas buffer few, they write rows that soon change again or go, and all do so at the same moment.
-    pub(super) const CHANGES: RangeInclusive<usize> = 16_384..=100_000;
-    /// Within these bounds, as many are kept as can be taken in this time: apply and reads wait meanwhile. Rows of a million workers
-    /// take longer than those of a few thousand, most of which are in the processor's cache.
-    pub(super) const TAKING: Duration = Duration::from_millis(10);
-    /// For how long: most requests' outcomes are forgotten by then, and most short returns are over. What is not written is
-    /// applied again after a crash, which takes less than the time for which it was kept.
-    pub(super) const KEPT: Duration = Duration::from_secs(1);
+    /// The range for the number of changed rows that are buffered before a write, which is between a few MB and tens of
+    /// MB. With fewer, busy replicas would all simultaneously write rows that soon change again or are deleted.
+    pub(super) const BUFFERED_CHANGES: RangeInclusive<usize> = 16_384..=100_000;
+    /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
+    /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
+    /// fit in the CPU cache.
+    pub(super) const COLLECT_TIME_TARGET: Duration = Duration::from_millis(10);
+    /// The longest time for which changes are buffered. By then, most request results have been dropped and most short
+    /// returns have finished. Unwritten changes are applied again after a crash, which takes less time than this.
+    pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 }
 
-/// How far the database is.
+/// The progress of writes to the state database.
 pub(super) struct DatabaseProgress {
-    /// The last entry whose rows it has.
+    /// The last entry whose rows have been written.
     last: Option<LogId>,
-    /// A batch was lost: no later one may follow it.
+    /// Whether a write has failed. No later batch may be written after that.
     failed: bool,
-    /// Memory for the changes after the next.
+    /// An empty buffer to reuse for future changes.
     spare: Changes,
 }
 
-/// The state of one replica.
+/// The replicated state of one replica, shared between the state machine and its readers.
 pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
-    pub(super) hot: RwLock<State>,
-    /// What `hot` stands at; changed only under its lock. Its digest is set when it is written.
+    pub(super) registry: RwLock<State>,
+    /// The last entry applied to `registry`. It changes only under that lock, and its digest is updated when rows are
+    /// written.
     pub(super) record: Mutex<AppliedRecord>,
-    /// Held while rows go from `hot` to the database.
+    /// The progress of the database. The lock is held while rows are written from `registry` to the database.
     pub(super) written: Mutex<DatabaseProgress>,
-    /// When rows were taken for the database last.
+    /// The time at which changes were last collected for the database.
     taken_at: Mutex<Instant>,
-    /// Changes of rows kept from the database.
-    kept: AtomicUsize,
-    /// Writes of rows that have begun.
+    /// The number of buffered row changes at which a write is due.
+    buffer_limit: AtomicUsize,
+    /// The number of database writes that have started.
     writes_begun: AtomicU64,
-    /// Those that have succeeded.
+    /// The number of database writes that have succeeded.
     writes_done: AtomicU64,
-    pub(super) open: RwLock<Open>,
+    pub(super) open: RwLock<CurrentDatabase>,
     pub(super) applied: watch::Sender<Applied>,
     pub(crate) sink: Arc<dyn Sink>,
     pub(super) marks: mpsc::UnboundedSender<Mark>,
@@ -95,43 +98,43 @@ pub struct Shared {
     pub(super) snapshots: tokio::sync::Mutex<()>,
     /// The newest complete snapshot on disk.
     pub(crate) newest: Mutex<Option<SnapshotDir>>,
-    /// Since when a snapshot has been being installed, if one is.
+    /// The start time of the snapshot installation in progress, if any.
     pub(crate) installing: Mutex<Option<Instant>>,
-    /// Notified when the newest snapshot is of no use, or one was refused: another must be built.
+    /// Notified when a new snapshot must be built, because the newest one is unusable or a build was skipped.
     pub(crate) rebuild: Arc<Notify>,
-    /// The next snapshot is built also while the disk is low: no follower could be caught up without it.
+    /// Whether the next snapshot must be built even if disk space is low, because followers cannot catch up without it.
     pub(crate) snapshot_needed: AtomicBool,
-    /// One was refused because the disk is low.
+    /// Whether a snapshot build was skipped because disk space was low.
     pub(crate) snapshot_refused: AtomicBool,
-    /// Held while a snapshot is received: one at a time, each may be as large as the disk has room for.
+    /// Held while a snapshot is being received. Only one is received at a time, because each may fill the disk.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Below the disk reserve.
+    /// Whether free disk space is below the reserve.
     pub(crate) disk_is_low: AtomicBool,
-    /// Each entry is published with the registry's digest after it, not only digest marks.
+    /// Whether to publish the registry's digest with every entry, instead of only with digest marks.
     pub(crate) entry_digests: AtomicBool,
-    /// Numbers the folders of snapshots in the making, within this run of the process.
+    /// A counter for naming temporary snapshot directories within this run of the process.
     pub(super) attempts: AtomicU64,
     pub(super) metrics: RaftMetrics,
 }
 
-/// The database that counts.
-pub(super) struct Open {
+/// The current state database and its reader thread.
+pub(super) struct CurrentDatabase {
     pub(super) number: u64,
     pub(super) database: Arc<Database>,
     pub(super) reader: RowReader,
 }
 
-impl Open {
-    pub(super) fn new(number: u64, database: Arc<Database>) -> io::Result<Open> {
-        Ok(Open { number, reader: RowReader::start(Arc::clone(&database))?, database })
+impl CurrentDatabase {
+    pub(super) fn new(number: u64, database: Arc<Database>) -> io::Result<CurrentDatabase> {
+        Ok(CurrentDatabase { number, reader: RowReader::start(Arc::clone(&database))?, database })
     }
 }
 
 impl Shared {
-    /// Opens the state in `folder`: loads the database that counts, checks its digest, sweeps litter.
+    /// Opens the state directory: deletes the leftovers of a crash, loads the current database and verifies its digest.
     ///
     /// # Errors
-    /// Where the folder is not that of `identity`, or does not hold what it should.
+    /// Fails if the directory does not belong to `identity` or is damaged.
     pub fn open(
         folder: Folder,
         identity: Identity,
@@ -139,12 +142,17 @@ impl Shared {
         marks: mpsc::UnboundedSender<Mark>,
     ) -> io::Result<Arc<Shared>> {
         let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
-        let number = folder.current()?.ok_or_else(|| invalid("the state folder names no database".to_owned()))?;
+        let number =
+            folder.current()?.ok_or_else(|| invalid("the state directory has no current database".to_owned()))?;
         folder.sweep(number)?;
         let database = Arc::new(Database::open(&folder.database(number), false)?);
         match database.identity()? {
             Some(found) if found == identity => {}
-            found => return Err(invalid(format!("the state belongs to {found:?}, the folder to {identity:?}"))),
+            found => {
+                return Err(invalid(format!(
+                    "the state belongs to {found:?}, but the directory belongs to {identity:?}"
+                )));
+            }
         }
         let (state, record) = database.load()?;
         let applied = Applied {
@@ -158,18 +166,18 @@ impl Shared {
         let shared = Shared {
             folder,
             identity,
-            hot: RwLock::new(state),
+            registry: RwLock::new(state),
             written: Mutex::new(DatabaseProgress {
                 last: record.last_applied,
                 failed: false,
                 spare: Changes::default(),
             }),
             taken_at: Mutex::new(Instant::now()),
-            kept: AtomicUsize::new(*limits::CHANGES.start()),
+            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES.start()),
             writes_begun: AtomicU64::new(0),
             writes_done: AtomicU64::new(0),
             record: Mutex::new(record),
-            open: RwLock::new(Open::new(number, database)?),
+            open: RwLock::new(CurrentDatabase::new(number, database)?),
             applied: watch::Sender::new(applied),
             sink,
             marks,
@@ -188,74 +196,76 @@ impl Shared {
         Ok(Arc::new(shared))
     }
 
-    /// Closes a state that no other task uses, and waits until its files are closed.
+    /// Closes the state and waits until its files are closed. No other task may still be using it.
     pub fn close(self: Arc<Self>) {
         let mut database = Arc::clone(&self.open.read().database);
         drop(self);
-        // The thread that reads its rows has it too, and ends now.
+        // The reader thread also holds the database, and exits now that its channel is closed.
         while let Err(used) = Arc::try_unwrap(database) {
             database = used;
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Looks at the registry. Apply waits meanwhile: look at single keys only.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.hot.read())
+    /// Reads the in-memory registry. This blocks the application of entries, so use it only for lookups of single keys.
+    pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.registry.read())
     }
 
-    /// As [`Shared::read`], for tasks of Raft's runtime: while apply has the registry, its thread does other things.
-    pub(crate) fn read_blocking<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        let hot = self.hot.try_read().unwrap_or_else(|| run_blocking(|| self.hot.read()));
-        look(&hot)
+    /// Like [`Shared::read`], but for tasks on Raft's runtime. Other tasks keep running while this waits for the lock.
+    pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        let registry = self.registry.try_read().unwrap_or_else(|| run_blocking(|| self.registry.read()));
+        read(&registry)
     }
 
-    /// The registry, to be changed. While it is read, which takes long if the kernel has stopped the reader's thread, Raft's
-    /// thread runs other tasks.
-    pub(super) fn change(&self) -> RwLockWriteGuard<'_, State> {
-        self.hot.try_write().unwrap_or_else(|| run_blocking(|| self.hot.write()))
+    /// Locks the registry for writing. Other tasks on Raft's runtime keep running while this waits for readers, which
+    /// can take long if a reader's thread is descheduled.
+    pub(super) fn lock_for_write(&self) -> RwLockWriteGuard<'_, State> {
+        self.registry.try_write().unwrap_or_else(|| run_blocking(|| self.registry.write()))
     }
 
-    /// The last entry applied to memory, and the registry's digest after it.
+    /// Returns the revision last applied in memory and the registry's digest at that revision.
     pub fn standing(&self) -> (Revision, Digest) {
-        let hot = self.hot.read();
-        (Revision(self.record.lock().revision()), hot.digest())
+        let registry = self.registry.read();
+        (Revision(self.record.lock().revision()), registry.digest())
     }
 
-    /// Whether the state machine should have rows written now.
+    /// Returns `true` if the buffered changes should now be written to the database.
     pub(super) fn rows_are_due(&self) -> bool {
-        self.taken_at.lock().elapsed() >= limits::KEPT
-            || self.read_blocking(State::changes_count) >= self.kept.load(Ordering::Relaxed)
+        self.taken_at.lock().elapsed() >= limits::WRITE_INTERVAL
+            || self.read_blocking(State::changes_count) >= self.buffer_limit.load(Ordering::Relaxed)
     }
 
-    /// Writes to the database, in one batch, what changed in memory since the last call.
+    /// Writes all in-memory changes since the last call to the database, as one batch.
     ///
     /// # Errors
-    /// What RocksDB says. The replica must then stop: the state machine, which writes at least as often, hears it too.
+    /// Returns any RocksDB error, after which the replica must stop. All later writes fail too, so the state machine
+    /// notices the failure.
     pub(super) fn write_rows(&self) -> io::Result<()> {
         self.write_rows_and(|| ())
     }
 
-    /// As [`Shared::write_rows`]. `go_on` is called when memory may change again.
-    pub(super) fn write_rows_and(&self, go_on: impl FnOnce()) -> io::Result<()> {
+    /// Like [`Shared::write_rows`], but calls `on_taken` as soon as the changes have been collected and the registry
+    /// may change again.
+    pub(super) fn write_rows_and(&self, on_taken: impl FnOnce()) -> io::Result<()> {
         let mut written = self.written.lock();
         if written.failed {
             return Err(io::Error::other("an earlier write to the state database failed"));
         }
         let (changes, record, database) = {
-            let mut hot = self.hot.write();
+            let mut registry = self.registry.write();
             let mut record = self.record.lock();
             if record.last_applied == written.last {
                 return Ok(());
             }
-            let (count, began) = (hot.changes_count(), Instant::now());
-            let changes = hot.swap_changes(std::mem::take(&mut written.spare));
+            let (count, started) = (registry.changes_count(), Instant::now());
+            let changes = registry.swap_changes(std::mem::take(&mut written.spare));
             *self.taken_at.lock() = Instant::now();
-            self.kept.store(changes_to_keep(count, began.elapsed()), Ordering::Relaxed);
-            record.digest = hot.digest();
+            self.buffer_limit.store(next_buffer_limit(count, started.elapsed()), Ordering::Relaxed);
+            record.digest = registry.digest();
             (changes, record.clone(), Arc::clone(&self.open.read().database))
         };
-        go_on();
+        on_taken();
         self.writes_begun.fetch_add(1, Ordering::Relaxed);
         failpoint::hit("state.apply.before_write");
         let done = database.write(&changes, &record);
@@ -265,53 +275,54 @@ impl Shared {
         done
     }
 
-    /// Writes of rows, for the guard: where nothing is to be applied, the state machine does not notice that one hangs or has failed.
+    /// Returns the numbers of started and completed database writes. The stall guard needs them, because an idle state
+    /// machine does not notice a write that hangs or fails.
     pub(crate) fn row_writes(&self) -> Progress {
         let [submitted, done] = [&self.writes_begun, &self.writes_done].map(|count| count.load(Ordering::Relaxed));
         Progress { submitted, done }
     }
 
-    /// Makes everything that was applied durable, so that the next start has nothing to apply again.
+    /// Makes all applied entries durable, so that the next start does not have to apply them again.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub fn save(&self) -> io::Result<()> {
         self.write_rows()?;
         let database = Arc::clone(&self.open.read().database);
         database.flush()
     }
 
-    /// The last membership applied.
+    /// Returns the last applied membership.
     pub fn membership(&self) -> Membership {
         self.record.lock().membership.membership().clone()
     }
 
-    /// The rows as they are now.
+    /// Returns a view of the current rows, after writing any buffered changes.
     ///
     /// # Errors
-    /// What RocksDB says.
+    /// Returns any RocksDB error.
     pub async fn rows(self: &Arc<Self>) -> io::Result<Rows> {
         let last = self.record.lock().last_applied;
         if self.written.try_lock().is_none_or(|written| written.last < last) {
             let shared = Arc::clone(self);
-            // A disk that does not follow must not keep the runtime's threads.
+            // A slow disk must not block the runtime's threads.
             tokio::task::spawn_blocking(move || shared.write_rows()).await.map_err(io::Error::other)??;
         }
         let reader = self.open.read().reader.clone();
         reader.take().await
     }
 
-    /// How far this replica has applied.
+    /// Subscribes to the last revision that this replica has applied.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
     }
 
-    /// Figures of replication.
+    /// Returns the replication metrics.
     pub fn metrics(&self) -> &RaftMetrics {
         &self.metrics
     }
 
-    /// The folder for the next snapshot to be received.
+    /// Returns a new directory path for receiving a snapshot.
     pub fn next_incoming(&self) -> std::path::PathBuf {
         self.folder.incoming(self.next_attempt())
     }
@@ -321,13 +332,13 @@ impl Shared {
     }
 }
 
-/// How many changes to keep from the database after so many took so long to take.
-fn changes_to_keep(taken: usize, took: Duration) -> usize {
-    let in_time = taken as f64 * limits::TAKING.as_secs_f64() / took.as_secs_f64();
-    (in_time as usize).clamp(*limits::CHANGES.start(), *limits::CHANGES.end())
+/// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
+fn next_buffer_limit(taken: usize, took: Duration) -> usize {
+    let in_time = taken as f64 * limits::COLLECT_TIME_TARGET.as_secs_f64() / took.as_secs_f64();
+    (in_time as usize).clamp(*limits::BUFFERED_CHANGES.start(), *limits::BUFFERED_CHANGES.end())
 }
 
-/// The cluster's id; empty before bootstrap.
+/// Returns the cluster id, or an empty string before bootstrap.
 pub(in crate::raft) fn cluster_of(state: &State) -> String {
     state.cluster().map_or_else(String::new, |cluster| cluster.to_string())
 }
@@ -338,55 +349,58 @@ mod tests {
     use crate::raft::tests::machine::{blank, fresh};
 
     #[test]
-    fn the_state_machine_waits_for_rows_only_when_it_is_time_for_the_next() {
+    fn apply_waits_for_a_hung_write_only_when_the_next_is_due() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let mut apply = |index| {
             let entry = futures_util::stream::iter([Ok((blank(1, index), None))]);
-            runtime.block_on(async { tokio::time::timeout(limits::KEPT / 4, machine.apply(entry)).await })
+            runtime.block_on(async { tokio::time::timeout(limits::WRITE_INTERVAL / 4, machine.apply(entry)).await })
         };
         let writing = shared.written.lock();
         *shared.taken_at.lock() = Instant::now();
         apply(1).expect("it is not time").unwrap();
-        *shared.taken_at.lock() -= limits::KEPT;
+        *shared.taken_at.lock() -= limits::WRITE_INTERVAL;
         assert!(apply(2).is_err(), "a write that hangs would go unnoticed");
         drop(writing);
-        apply(3).expect("the disk is well again").unwrap();
+        apply(3).expect("the disk has recovered").unwrap();
     }
 
     #[test]
-    fn no_more_changes_are_kept_than_can_be_taken_in_time() {
-        let kept = |taken, millis| changes_to_keep(taken, Duration::from_millis(millis));
-        assert_eq!([kept(20_000, 5), kept(40_000, 20)], [40_000, 20_000]);
-        assert_eq!([kept(100_000, 1), kept(16_384, 100), kept(0, 0)], [100_000, 16_384, 16_384]);
+    fn buffer_limit_adapts_to_collection_time() {
+        let buffer_limit = |taken, millis| next_buffer_limit(taken, Duration::from_millis(millis));
+        assert_eq!([buffer_limit(20_000, 5), buffer_limit(40_000, 20)], [40_000, 20_000]);
+        assert_eq!(
+            [buffer_limit(100_000, 1), buffer_limit(16_384, 100), buffer_limit(0, 0)],
+            [100_000, 16_384, 16_384]
+        );
     }
 
     #[test]
-    fn rows_are_due_when_as_many_have_changed_as_are_kept() {
+    fn write_is_due_at_the_buffer_limit() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let entry = futures_util::stream::iter([Ok((blank(1, 1), None))]);
         tokio::runtime::Runtime::new().unwrap().block_on(machine.apply(entry)).unwrap();
         *shared.taken_at.lock() = Instant::now();
         assert!(!shared.rows_are_due());
-        shared.kept.store(0, Ordering::Relaxed);
+        shared.buffer_limit.store(0, Ordering::Relaxed);
         assert!(shared.rows_are_due());
         shared.write_rows().unwrap();
         assert!(!shared.rows_are_due(), "the next ones would be written one by one");
     }
 
     #[test]
-    fn rafts_thread_goes_on_while_the_registry_is_taken() {
+    fn raft_runtime_keeps_running_while_registry_is_locked() {
         let (_guard, _log, _machine, shared) = fresh();
         let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         for writes in [false, true] {
             let (done, is_done) = std::sync::mpsc::channel();
-            let taken = shared.hot.write();
+            let taken = shared.registry.write();
             let waits = Arc::clone(&shared);
             let task = raft.spawn(async move {
                 tokio::spawn(async move { done.send(()).unwrap() });
-                if writes { drop(waits.change()) } else { waits.read_blocking(|_| ()) }
+                if writes { drop(waits.lock_for_write()) } else { waits.read_blocking(|_| ()) }
             });
             is_done.recv_timeout(std::time::Duration::from_secs(10)).expect("its only thread waits");
             drop(taken);
@@ -395,12 +409,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_batch_follows_one_that_was_lost() {
+    async fn no_batch_is_written_after_a_failed_write() {
         use openraft::storage::RaftStateMachine as _;
         let (_guard, _log, mut machine, shared) = fresh();
         let good = Arc::clone(&shared.open.read().database);
-        shared.open.write().database = Arc::new(Database::frozen(good.path()).unwrap());
-        // On a slow machine it is time for the state machine itself to write.
+        shared.open.write().database = Arc::new(Database::open_read_only(good.path()).unwrap());
+        // Ignore the result, because on a slow machine the state machine may attempt the failing write itself.
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 1), None))])).await);
         shared.write_rows().unwrap_err();
         shared.open.write().database = Arc::clone(&good);

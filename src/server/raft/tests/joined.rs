@@ -1,4 +1,4 @@
-//! Replicas that joined the cluster after it was formed.
+//! Tests of replicas that join a cluster after it was formed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use remuda_transport::Door;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use super::cluster::{Cluster, PATIENCE, Recorder, commit};
+use super::cluster::{Cluster, Recorder, TEST_TIMEOUT, commit};
 use crate::raft::introduction::Introduction;
 use crate::raft::net::service::Service;
 use crate::raft::node::Slot;
@@ -17,12 +17,12 @@ use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
 use crate::raft::{Hooks, MembershipError};
 
-/// Has the leader admit the replica at this endpoint.
+/// Asks the leader to add the replica at `endpoint`.
 async fn add(cluster: &Cluster, endpoint: &str) -> Result<Vec<ReplicaId>, MembershipError> {
     loop {
         let leader = cluster.nodes[&cluster.leader().await].clone();
         match leader.add_replicas(&[endpoint.to_owned()]).await {
-            // On a busy machine it may have to be elected again.
+            // On a busy machine, a new election may be needed first.
             Err(MembershipError::NotLeader) => tokio::time::sleep(Duration::from_millis(50)).await,
             done => return done,
         }
@@ -30,25 +30,25 @@ async fn add(cluster: &Cluster, endpoint: &str) -> Result<Vec<ReplicaId>, Member
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_to_be_added_may_still_be_starting() {
+async fn add_retries_a_replica_that_is_still_starting() {
     let cluster = Cluster::started(10_000).await;
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let newcomer = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = newcomer.local_addr().unwrap().to_string();
     let adding = tokio::spawn(async move { leader.add_replicas(&[endpoint]).await });
     for _ in 0..2 {
-        // Nobody is there who could answer yet.
-        drop(tokio::time::timeout(PATIENCE, newcomer.accept()).await.expect("it is asked again").unwrap());
+        // Drop the connection without responding, like a replica that has not started yet.
+        drop(tokio::time::timeout(TEST_TIMEOUT, newcomer.accept()).await.expect("it is asked again").unwrap());
     }
     adding.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_one_that_has() {
+async fn starting_replica_is_not_reported_as_having_data() {
     let cluster = Cluster::started(10_000).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
-    // So replicas introduce themselves until their folder is open.
+    // A replica introduces itself like this until its data directory is open.
     let (identity, cluster_id) = (Identity { replica: 0, store: StoreId(44) }, String::new());
     let (peer, client) = (endpoint.clone(), String::new());
     let (empty, removed, process, founds_alone) = (false, false, 4, false);
@@ -57,16 +57,16 @@ async fn a_replica_that_does_not_know_yet_whether_it_has_data_is_not_taken_for_o
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Door::default(), service, stopping));
     let refused = add(&cluster, &endpoint).await.expect_err("it is still starting");
-    // Commands ask again then.
+    // The error must be `Unreachable`, because commands retry on that one.
     assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_not_where_it_says_is_reached_where_it_was_found() {
+async fn adds_replica_with_a_wrong_advertised_address() {
     let cluster = Cluster::started(10_000).await;
     let mut settings = cluster.settings(4);
     settings.replica_id = None;
-    // As in settings that were copied from another machine.
+    // Advertise the wrong address, as if the settings had been copied from another machine.
     settings.peer_advertise = cluster.settings(9).peer_advertise;
     let endpoint = settings.peer_listen.to_string();
     let recorder = Arc::new(Recorder::default());
@@ -76,10 +76,10 @@ async fn a_replica_that_is_not_where_it_says_is_reached_where_it_was_found() {
     let admitted = loop {
         match add(&cluster, &endpoint).await {
             Ok(admitted) => break admitted,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TEST_TIMEOUT, "{error}"),
         }
     };
-    let newcomer = tokio::time::timeout(PATIENCE, starting).await.expect("the leader finds it").unwrap().unwrap();
+    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("the leader finds it").unwrap().unwrap();
     assert_eq!(admitted, [newcomer.replica_id()]);
 }
 
@@ -93,9 +93,9 @@ async fn a_leader_that_joined_while_a_follower_was_down_catches_it_up() {
     let soon = Instant::now() + Duration::from_secs(10);
     assert_eq!(leader.transfer_leader(Some(ReplicaId(joined)), soon).await, Ok(ReplicaId(joined)));
     let written = commit(&cluster.nodes[&joined], Command::Tick).await;
-    // Its own log does not say yet that this leader is a member.
+    // This follower's log does not list the new leader as a member yet.
     cluster.start(&[behind]).await;
-    cluster.agree(written.revision).await;
+    cluster.wait_for_agreement(written.revision).await;
     for (id, node) in &cluster.nodes {
         let voters = node.read(|state| state.group().voters.clone());
         assert_eq!(voters, [1, 2, 3, joined].map(ReplicaId).into(), "who compares digests, as replica {id} has it");

@@ -1,4 +1,4 @@
-//! The state machine alone: openraft's storage suite over it and our log, restart, snapshot and install.
+//! Tests of the state machine without a cluster, including openraft's storage suite on the real state machine and log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,15 +18,15 @@ use crate::raft::state::folder::Folder;
 use crate::raft::state::{Shared, StateMachine};
 use crate::raft::types::{Entry, TypeConfig, log_id};
 
-struct Fresh;
+struct FreshStoreBuilder;
 
-/// Keeps the folder for as long as the stores.
+/// Keeps the temporary data directory alive while the stores use it.
 pub(in crate::raft) struct Guard {
     folder: DataDir,
     _temporary: TempDir,
 }
 
-/// A state machine, what it shares, and its log, in a folder that is kept as long as the guard.
+/// Creates an empty log and state machine in a temporary directory, which is deleted when the guard is dropped.
 pub(in crate::raft) fn fresh() -> (Guard, LogStore, StateMachine, Arc<Shared>) {
     let temporary = TempDir::new().unwrap();
     let folder = DataDir::open(temporary.path(), Some(1)).unwrap();
@@ -38,7 +38,7 @@ pub(in crate::raft) fn fresh() -> (Guard, LogStore, StateMachine, Arc<Shared>) {
     (Guard { folder, _temporary: temporary }, log, machine, shared)
 }
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for Fresh {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for FreshStoreBuilder {
     async fn build(&self) -> Result<(Guard, LogStore, StateMachine), openraft::StorageError<TypeConfig>> {
         let (guard, log, machine, _) = fresh();
         Ok((guard, log, machine))
@@ -50,7 +50,7 @@ pub(in crate::raft) fn blank(term: u64, index: u64) -> Entry {
 }
 
 #[tokio::test]
-async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
+async fn apply_waits_until_a_truncation_is_on_disk() {
     let (_guard, mut log, mut machine, shared) = fresh();
     let apply = async |machine: &mut StateMachine, entry: Entry| {
         let entries = futures_util::stream::iter([Ok((entry, None))]);
@@ -58,7 +58,7 @@ async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
     };
     log.append((1..=4).map(|index| blank(1, index)), IOFlushed::noop()).await.unwrap();
     apply(&mut machine, blank(1, 1)).await.expect("nothing was truncated").unwrap();
-    log.stand_still();
+    log.pause_writer();
     log.append([blank(1, 5)], IOFlushed::noop()).await.unwrap();
     apply(&mut machine, blank(1, 2)).await.expect("appends are not waited for").unwrap();
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -68,8 +68,8 @@ async fn the_state_waits_for_the_log_to_forget_what_was_replaced() {
 }
 
 #[test]
-fn others_have_their_turn_while_many_entries_are_applied() {
-    /// They take some ten times as long as one turn.
+fn apply_yields_to_other_tasks() {
+    /// The number of entries to apply. They take about ten times as long as the yield interval.
     const ENTRIES: u64 = 50_000;
     let (_guard, _log, mut machine, _shared) = fresh();
     let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -95,7 +95,7 @@ fn others_have_their_turn_while_many_entries_are_applied() {
 }
 
 #[tokio::test]
-async fn whoever_reads_rows_finds_all_that_was_applied() {
+async fn rows_include_every_applied_entry() {
     let (_guard, _log, mut machine, shared) = fresh();
     for index in 1..=50 {
         machine.apply(futures_util::stream::iter([Ok((blank(1, index), None))])).await.unwrap();
@@ -105,7 +105,7 @@ async fn whoever_reads_rows_finds_all_that_was_applied() {
 }
 
 #[tokio::test]
-async fn a_snapshot_holds_all_that_was_applied() {
+async fn snapshot_includes_every_applied_entry() {
     let (_guard, _log, mut machine, _) = fresh();
     for index in 1..=50 {
         machine.apply(futures_util::stream::iter([Ok((blank(1, index), None))])).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_snapshot_holds_all_that_was_applied() {
 }
 
 #[tokio::test]
-async fn a_truncation_that_is_written_holds_nothing_up() {
+async fn apply_continues_after_a_truncation_is_written() {
     let (_guard, mut log, mut machine, shared) = fresh();
     log.append((1..=4).map(|index| blank(1, index)), IOFlushed::noop()).await.unwrap();
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_truncation_that_is_written_holds_nothing_up() {
 }
 
 #[tokio::test]
-async fn no_snapshot_is_begun_on_a_low_disk_unless_it_must() {
+async fn low_disk_skips_snapshots_unless_required() {
     let (_guard, _log, mut machine, shared) = fresh();
     assert!(machine.try_create_snapshot_builder(false).await.is_some());
     shared.disk_is_low.store(true, Ordering::Relaxed);
@@ -140,10 +140,10 @@ async fn no_snapshot_is_begun_on_a_low_disk_unless_it_must() {
 }
 
 #[tokio::test]
-async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
+async fn snapshot_in_progress_clears_the_needed_flag() {
     let (_guard, _log, mut machine, shared) = fresh();
     let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
-    // openraft passes over a request during a build, so nobody else takes note of it.
+    // openraft ignores a request that arrives during a build, so the build itself must clear the flag.
     shared.snapshot_needed.store(true, Ordering::Relaxed);
     builder.build_snapshot().await.unwrap();
     shared.disk_is_low.store(true, Ordering::Relaxed);
@@ -153,19 +153,19 @@ async fn a_need_ends_with_the_snapshot_that_was_being_built_meanwhile() {
 #[tokio::test]
 async fn a_snapshot_that_fails_leaves_nothing() {
     let (guard, _log, mut machine, _) = fresh();
-    // A file stands where the snapshot's folder is to go.
-    let place = Folder::new(guard.folder.state()).snapshot(&log_id(0, 0));
-    std::fs::write(&place, "").unwrap();
+    // Block the snapshot's final path with a file.
+    let path = Folder::new(guard.folder.state()).snapshot(&log_id(0, 0));
+    std::fs::write(&path, "").unwrap();
     let mut builder = machine.get_snapshot_builder().await;
     assert!(builder.build_snapshot().await.is_err());
     let names = || std::fs::read_dir(guard.folder.state()).unwrap().map(|item| item.unwrap().file_name());
     assert!(!names().any(|name| name.to_string_lossy().starts_with("building-")), "{:?}", names().collect::<Vec<_>>());
-    std::fs::remove_file(&place).unwrap();
+    std::fs::remove_file(&path).unwrap();
     builder.build_snapshot().await.unwrap();
-    assert!(place.is_dir());
+    assert!(path.is_dir());
 }
 
 #[test]
-fn openrafts_suite_holds_on_our_log_and_state() {
-    TypeConfig::run(async { Suite::test_all(Fresh).await }).unwrap();
+fn log_and_state_machine_pass_openraft_suite() {
+    TypeConfig::run(async { Suite::test_all(FreshStoreBuilder).await }).unwrap();
 }

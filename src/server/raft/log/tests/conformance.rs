@@ -1,6 +1,6 @@
-//! openraft's own storage suite on this log, beside a state machine in memory.
+//! Runs openraft's storage test suite against this log, with an in-memory state machine.
 //!
-//! The suite tries what openraft relies on while a replica lives; it knows neither crashes nor damage.
+//! The suite covers what openraft relies on while a replica is running. It does not test crashes or corruption.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -11,16 +11,16 @@ use super::{new_store, runtime};
 use crate::raft::log::LogStore;
 use crate::raft::types::TypeConfig;
 
-struct Fresh;
+struct FreshStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Fresh {
+impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for FreshStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
-        let (folder, store) = new_store();
-        Ok((folder, store, Machine::default()))
+        let (directory, store) = new_store();
+        Ok((directory, store, Machine::default()))
     }
 }
 
 #[test]
-fn openrafts_storage_suite_is_green() {
-    runtime().block_on(Suite::test_all(Fresh)).unwrap();
+fn passes_openraft_storage_suite() {
+    runtime().block_on(Suite::test_all(FreshStoreBuilder)).unwrap();
 }
