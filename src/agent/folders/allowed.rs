@@ -1,14 +1,14 @@
-//! Which further folders a pool may have emptied.
+//! Validates the extra directories that a pool asks the agent to empty during cleaning.
 //!
-//! A pool's owner names folders by text. One wrong text (`/`, or a parent of the agent's own state) would take the host
-//! down with the worker, so a step looks at all of them before it acts on any.
+//! A pool's owner configures these directories as strings. One wrong entry (`/`, or a parent of the agent's state
+//! directory) would destroy the host, so a cleaning step validates all of them before it acts on any.
 //!
-//! Invariants
-//! * No allowed folder is, holds or lies in a folder that the system, or the agent, lives in, whatever its name.
-//! * No allowed folder of one worker is, holds or lies in one of another worker's of this agent: of its pool, or of a lease
-//!   that is open there.
+//! # Invariants
 //!
-//! Never here: touching a folder.
+//! * An allowed directory never overlaps a directory of the system or the agent, under any of its paths. Two
+//!   directories overlap if they are the same or one contains the other.
+//! * An allowed directory never overlaps a directory of another worker of this agent, whether that worker got it from
+//!   its pool or from an open lease.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -18,8 +18,8 @@ use super::system::SystemFolders;
 use crate::host::Roots;
 use crate::supervisor;
 
-/// The further folders of a pool by their real paths for this worker, `{worker}` in each replaced; an error if one is not
-/// allowed.
+/// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
+/// is not allowed.
 pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
@@ -34,7 +34,7 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
     }
     for other in roots.host().others(roots.worker())? {
         let mut theirs = if other.pool() == roots.pool() { own(&other) } else { Vec::new() };
-        // Where its ways cannot be followed, that is for its own steps to say.
+        // If the other worker's paths cannot be resolved, its own cleaning steps report that.
         theirs = links::real(&theirs, &other).unwrap_or(theirs);
         for epoch in other.epochs().unwrap_or_default() {
             theirs.extend(supervisor::folders(&other.lease(epoch)));
@@ -42,7 +42,7 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
         for folder in &folders {
             if let Some(shared) = theirs.iter().find(|theirs| theirs.starts_with(folder) || folder.starts_with(theirs))
             {
-                // The name of the folder last: evidence is cut at its end.
+                // Put the path last, because long evidence is truncated at the end.
                 let (other, folder) = (other.worker(), folder.display());
                 let words = format!("shared with {other}, use {{worker}} in its path: {folder} ({})", shared.display());
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, words));
@@ -52,13 +52,14 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
     Ok(folders)
 }
 
-/// Refuses a name that is not absolute and plain.
+/// Rejects a path that is relative or contains `..`.
 fn plain(name: &Path) -> io::Result<()> {
     let plain = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
     if name.is_absolute() && plain { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
 }
 
-/// Refuses a folder of this name that holds, or lies in, what the host or the agent needs.
+/// Rejects a directory that overlaps one that the host or the agent needs. `name` is the configured path and
+/// `directory` is its real path.
 fn check(name: &Path, folder: &Path, system: &SystemFolders) -> io::Result<()> {
     let Some(listed) = system.conflict(folder)? else { return Ok(()) };
     let at = if name == folder { String::new() } else { format!("leads to {}, which ", folder.display()) };
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
     use crate::host::trial::Bench;
 
-    // Only the check itself: nothing here may ever reach a step.
+    // This test calls only the check. These paths must never reach a real cleaning step.
     #[test]
     fn what_the_host_needs_is_refused() {
         let bench = Bench::without(&["cgroup"]);
@@ -128,7 +129,8 @@ mod tests {
         for right in ["/scratch/{worker}", "/scratch-{worker}", "/scratch/{worker}/x"] {
             assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
         }
-        // Alone in its pool, until a lease of another pool's worker was given the same folder.
+        // A worker that is alone in its pool may use the directory, until a lease in another pool gets an overlapping
+        // one.
         let shared = ["/scratch"].as_slice();
         assert!(allowed(shared, &elsewhere).is_ok());
         supervisor::lease_with_folders_in_a_test(&other.lease(7), &["/scratch/deep"]);

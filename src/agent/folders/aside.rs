@@ -1,19 +1,18 @@
-//! Folders of jobs that were moved out of every job's reach, and are deleted later.
+//! Job directories that were moved out of reach of all jobs, to be deleted later.
 //!
-//! Cleaning moves them to `aside` in the worker's folder. There each becomes the agent's own and is closed to everybody else, so
-//! that nothing in it can be reached by a path, whatever it is and whosesoever. That needs jobs that have another user than the
-//! agent.
+//! Cleaning moves them to `aside` in the worker's directory. There each one is *closed*: the agent takes ownership and
+//! removes everyone else's access, so that no path can reach its contents, whoever owns them. This only works if jobs
+//! run as a different user than the agent.
 //!
 //! ```text
-//!   aside/<run>-<n>        closed: deleted beside later jobs
-//!   aside/stays-<run>-<n>  could not be deleted whole: the next cleaning run tries, and says what is left
+//!   aside/<run>-<n>        closed: deleted in the background while later jobs run
+//!   aside/stays-<run>-<n>  deletion failed: the next cleaning run retries and reports what is left
 //! ```
 //!
-//! Invariants
-//! * What is closed has no mount in it.
-//! * Only folders are closed. Other files may have names elsewhere, which would be changed with them.
+//! # Invariants
 //!
-//! Never here: deleting.
+//! * A closed directory contains no mounts.
+//! * Only directories are closed. Other files may have hard links elsewhere, which would be affected too.
 
 use std::ffi::{CStr, CString};
 use std::fs;
@@ -29,17 +28,17 @@ use crate::host::Host;
 use crate::os::mounts;
 use crate::os::open::proc_path;
 
-/// What the names of folders that could not be deleted begin with.
+/// The name prefix of directories that could not be deleted.
 const STAYS: &str = "stays-";
 
-/// Closes these entries of a worker's `aside`, which is at `place`, as far as that is possible.
+/// Makes these entries of a worker's `aside` directory (at `aside_path`) inaccessible to jobs, where possible.
 pub(crate) fn close(host: &Host, place: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
     if !host.capabilities().own_uid || !mounts::below(&[place.to_owned()])?.is_empty() {
         return Ok(());
     }
     for name in names {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        // What refuses is deleted before the worker is offered.
+        // An entry that cannot be closed is deleted before the worker becomes available.
         if let Ok(folder) = rustix::fs::openat(aside, name, flags, Mode::empty()) {
             let _ = rustix::fs::chownat(&folder, c"", Some(geteuid()), Some(getegid()), AtFlags::EMPTY_PATH)
                 .and_then(|()| rustix::fs::chmod(proc_path(folder.as_fd()), Mode::RWXU));
@@ -48,33 +47,33 @@ pub(crate) fn close(host: &Host, place: &Path, aside: BorrowedFd<'_>, names: &[C
     Ok(())
 }
 
-/// Whether an entry of a worker's `aside` is out of every job's reach and waits to be deleted.
+/// Returns `true` if an entry of a worker's `aside` directory is inaccessible to jobs and awaiting deletion.
 pub(crate) fn is_closed(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
     host.capabilities().own_uid
         && !name.to_bytes().starts_with(STAYS.as_bytes())
         && rustix::fs::statat(aside, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|status| is_own(&status))
 }
 
-/// Whether it is a folder that only the agent's user may enter.
+/// Returns `true` if `status` describes a directory that only the agent's user may enter.
 fn is_own(status: &Stat) -> bool {
     FileType::from_raw_mode(status.st_mode) == FileType::Directory
         && status.st_uid == geteuid().as_raw()
         && Mode::from_raw_mode(status.st_mode) & (Mode::RWXU | Mode::RWXG | Mode::RWXO) == Mode::RWXU
 }
 
-/// The `aside` of every worker that has a folder on this host.
+/// Returns the path of the `aside` directory of every worker on this host.
 pub(crate) fn all(host: &Host) -> io::Result<Vec<PathBuf>> {
     let workers = fs::read_dir(host.state().join("workers"))?;
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
 }
 
-/// Whether anything of any worker waits to be deleted: it fills the disk, and is nobody's.
+/// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.
 pub(crate) fn is_anything(host: &Host) -> io::Result<bool> {
     let holds = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
     Ok(all(host)?.iter().any(|aside| holds(aside)))
 }
 
-/// Has the next cleaning run see to a folder that could not be deleted.
+/// Marks a directory that could not be deleted, so that the next cleaning run handles it.
 pub(crate) fn leave_to_cleaning(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
     let stays = [STAYS.as_bytes(), name.to_bytes()].concat();
     rustix::fs::renameat_with(aside, name, aside, stays, RenameFlags::NOREPLACE)

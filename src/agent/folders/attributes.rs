@@ -1,14 +1,14 @@
-//! Folders that stay when what is in them goes: the worker's own, and the pool's further ones.
+//! Records and restores the metadata of directories that cleaning empties but keeps: the worker's own and the pool's
+//! extra ones.
 //!
-//! A job may close such a folder, give it away, make it immutable, remove it or put something else in its place. It may
-//! also leave in it what empties no folder: attributes, in which anything can be kept, lists of who has access to what is
-//! made there, flags. What it was is noted before each job, when the worker is clean, and is what it is made again.
+//! A job may change such a directory's permissions or owner, make it immutable, remove it or replace it. It may also
+//! leave state that emptying does not remove: extended attributes (which can hold arbitrary data), default ACLs and
+//! inode flags. The metadata is recorded before each job, while the worker is clean, and restored afterwards.
 //!
-//! Invariants
-//! * No component is followed to get there.
-//! * Only what was noted is set.
+//! # Invariants
 //!
-//! Never here: what is in a folder; mounts.
+//! * No symlink is followed in any component of the path.
+//! * Only metadata that was recorded is restored.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr};
@@ -24,25 +24,25 @@ use serde::{Deserialize, Serialize};
 use crate::os::open;
 use crate::processes::Evidence;
 
-/// What is noted of a folder. What an older agent did not note is not known.
+/// The recorded metadata of a directory. Fields that an older agent did not record are `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FolderAttributes {
     mode: u32,
     owner: u32,
     group: u32,
-    /// Of its flags, those in [`CHOSEN`].
+    /// The directory's inode flags, limited to [`USER_FLAGS`].
     #[serde(default)]
     flags: Option<u32>,
-    /// Extended attributes by name; lists of who has access, and who has to what is made in it, are among them.
+    /// The extended attributes by name, including the access and default ACLs.
     #[serde(default)]
     attributes: Option<BTreeMap<String, Vec<u8>>>,
 }
 
-/// Folders by the names that a baseline has for them.
+/// Directory metadata, keyed by the name that the baseline uses for each directory.
 pub(crate) type AttributesByFolder = BTreeMap<String, FolderAttributes>;
 
-/// Flags that users set on a folder; the others say how the filesystem keeps it. Those against changes are not among them:
-/// cleaning removes these in any case.
+/// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The
+/// immutable and append-only flags are excluded, because cleaning always removes them.
 const CHOSEN: IFlags = IFlags::COMPRESSED
     .union(IFlags::DIRSYNC)
     .union(IFlags::JOURNALING)
@@ -52,20 +52,20 @@ const CHOSEN: IFlags = IFlags::COMPRESSED
     .union(IFlags::PROJECT_INHERIT)
     .union(IFlags::SYNC)
     .union(IFlags::TOPDIR)
-    // That names differ only by more than case; FS_CASEFOLD_FL.
+    // FS_CASEFOLD_FL, which makes names case-insensitive.
     .union(IFlags::from_bits_retain(0x4000_0000));
 
-/// Against changes.
+/// The inode flags that prevent changes to a directory.
 const CLOSED: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
-/// What the kernel itself sees to, by what it finds in a file.
+/// The extended attributes that the kernel maintains itself, based on a file's contents.
 const MEASURED: [&str; 2] = ["security.ima", "security.evm"];
 
-/// The most that the names of a file's attributes take, and the value of one (XATTR_LIST_MAX, XATTR_SIZE_MAX).
+/// The maximum size of a file's list of attribute names, and of one value (XATTR_LIST_MAX, XATTR_SIZE_MAX).
 const ATTRIBUTE_BYTES: usize = 65_536;
 
 impl FolderAttributes {
-    /// Whether this is what was noted, as far as it was.
+    /// Returns `true` if this metadata matches the recorded metadata. Fields that were not recorded are ignored.
     pub(crate) fn is_still(&self, was: &Self) -> bool {
         (self.mode, self.owner, self.group) == (was.mode, was.owner, was.group)
             && (was.flags.is_none() || self.flags == was.flags)
@@ -73,7 +73,7 @@ impl FolderAttributes {
     }
 }
 
-/// What a folder is now; none where there is none.
+/// Reads a directory's current metadata. Returns `None` if there is no directory at the path.
 pub(crate) fn look(folder: &Path) -> io::Result<Option<FolderAttributes>> {
     match rustix::fs::open(folder, HANDLE, Mode::empty()) {
         Ok(handle) => of(&handle).map(Some),
@@ -82,7 +82,8 @@ pub(crate) fn look(folder: &Path) -> io::Result<Option<FolderAttributes>> {
     }
 }
 
-/// Makes a folder what it was. It holds whatever it holds; made anew, nothing.
+/// Restores a directory's recorded metadata without touching its contents. Creates an empty directory if it is missing
+/// or was replaced.
 pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evidence: &mut Evidence) -> io::Result<()> {
     let shown = || folder.as_os_str().as_bytes().escape_ascii().to_string();
     let (Some(above), Some(name)) = (folder.parent(), folder.file_name()) else { return Ok(()) };
@@ -102,7 +103,8 @@ pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evid
     };
     let place = CString::new(open::proc_path(handle.as_fd()))?;
     let before = of(&handle)?;
-    // To be opened, and so to be rid of flags, it may have to be open first. Flags forbid that, but not to root.
+    // Clearing flags requires opening the directory, which may first need its permissions restored. Flags can make the
+    // chmod fail, but root can open the directory regardless.
     if before.mode & 0o700 != 0o700 {
         let _ = rustix::fs::chmod(&place, Mode::RWXU);
     }
@@ -126,7 +128,7 @@ pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evid
     if (now.owner, now.group) != (was.owner, was.group) {
         rustix::fs::chown(&place, Some(Uid::from_raw(was.owner)), Some(Gid::from_raw(was.group)))?;
     }
-    // After the owner and the lists of who has access, whose changes change it.
+    // Set the mode last, because changing the owner or the ACLs also changes it.
     if of(&handle)?.mode != was.mode {
         rustix::fs::chmod(&place, Mode::from_raw_mode(was.mode))?;
     }
@@ -134,7 +136,7 @@ pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evid
         && flags(file).intersection(CHOSEN).bits() != was
     {
         match rustix::fs::ioctl_setflags(file, (flags(file) - CHOSEN) | IFlags::from_bits_retain(was)) {
-            // Some can be changed only once nothing is in it.
+            // Some flags can only be changed on an empty directory.
             Ok(()) | Err(Errno::NOTEMPTY) => {}
             Err(error) => return Err(error.into()),
         }
@@ -163,7 +165,7 @@ fn of(handle: &OwnedFd) -> io::Result<FolderAttributes> {
     })
 }
 
-/// The attributes of what is at a path; none where the filesystem has none.
+/// Reads the extended attributes at a path. Returns `None` if they are unsupported or cannot be listed.
 fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut names = Vec::new();
     match rustix::fs::listxattr_query(place) {
@@ -176,14 +178,14 @@ fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut found = BTreeMap::new();
     let mut value = vec![0; ATTRIBUTE_BYTES];
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        // One that a job gave a name of no text has no business there, and is taken away by what it is.
+        // Names are stored as text, so a name that is not valid UTF-8 is converted lossily.
         let shown = String::from_utf8_lossy(name).into_owned();
         if MEASURED.contains(&&*shown) {
             continue;
         }
         match rustix::fs::getxattr(place, name, &mut value[..]) {
             Ok(length) => drop(found.insert(shown, value[..length].to_vec())),
-            // Not for this user's eyes, and so not for his to set.
+            // This user cannot read the attribute, and so cannot set it either.
             Err(Errno::NODATA | Errno::ACCESS | Errno::PERM | Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
         }
@@ -191,7 +193,7 @@ fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     Ok(Some(found))
 }
 
-/// Takes away attributes that were not there, and sets those that were something else.
+/// Removes extended attributes that were not recorded, and resets those whose values changed.
 fn set_attributes(place: &CStr, was: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
     let now = attributes(place)?.unwrap_or_default();
     for name in now.keys().filter(|name| !was.contains_key(*name)) {

@@ -1,7 +1,8 @@
-//! Caches: folders of a job that the next job of the same team and key finds again on this worker.
+//! Caches: job directories that are kept for the next job with the same team and job key on this worker.
 //!
-//! They are the folders in HOME where tools keep what they have downloaded or built, and the working folder where it has a project.
-//! Never all of HOME: credentials lie there, too. They move by renames, so that their size costs no time.
+//! A cache consists of *parts*: the directories in HOME where tools store downloads and build output, and the working
+//! directory if the job has a project. HOME as a whole is never kept, because it also holds credentials. Parts are
+//! moved by renaming, so their size does not affect the time taken.
 //!
 //! ```text
 //!   kept/caches/<id> ──take──> leases/<epoch>/cache ──> its parts into home/ and work
@@ -9,14 +10,15 @@
 //!        └──discard──> kept/caches/trash/<any>           deleted later, see `cleanup::caches`
 //! ```
 //!
-//! Invariants
-//! * A cache is either kept or with one lease, and gets from one to the other by one rename. Whatever is with a lease and does not
-//!   come back goes with that lease's folder, so the agent may die at any point.
-//! * No job reaches a cache that is kept: the folder is closed to its user, or hidden from it. Elsewhere nothing is kept.
-//! * No link is followed on the way to a part, and only folders are taken: a job may have put a link to another's cache there.
-//! * After a restart of the host, only a cache counts that is known to have reached the disk.
+//! # Invariants
 //!
-//! Never here: how much is kept.
+//! * A cache is either in the store or held by one lease, and moves between them in a single rename. Anything that a
+//!   lease does not hand back is deleted with the lease's directory, so the agent may crash at any point.
+//! * Jobs cannot reach a stored cache: the store is either inaccessible to their user or hidden from them. If neither
+//!   is possible, nothing is cached.
+//! * No symlink is followed on the path to a part, and only directories are kept, because a job could plant a link to
+//!   another job's cache.
+//! * After a reboot, a cache is only used if it is known to have been synced to disk.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -32,7 +34,7 @@ use crate::host::{LeasePaths, OUTCOME, Roots};
 use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
-/// The folders in HOME that are kept. Most tools use the first, and others can be told to.
+/// The directories in HOME that are cached. Most tools use the first one, and others can be configured to.
 const IN_HOME: [&str; 8] = [
     SHARED,
     ".cargo/registry",
@@ -43,51 +45,52 @@ const IN_HOME: [&str; 8] = [
     ".npm",
     "go/pkg/mod",
 ];
-/// The part in which each tool has a folder of its own.
+/// The cached directory in HOME that many tools share, each with its own subdirectory.
 pub(crate) const SHARED: &str = ".cache";
-/// The part that is the working folder.
+/// The name of the cache part that holds the working directory.
 const WORK: &str = "work";
-/// In a cache: its [`Record`].
+/// The file in a cache that holds its [`Record`].
 const RECORD: &str = "record.json";
-/// In a cache: its [`Measured`].
+/// The file in a cache that holds its [`Measured`] sizes.
 pub(crate) const MEASURED: &str = "measured.json";
-/// In a cache that is with a lease: a project was sent, so that the working folder is a part.
+/// A marker file in a leased cache. It means that a project was sent, so the working directory is cached too.
 const HAS_PROJECT: &str = "has-project";
-/// Beside the caches: what is to be deleted.
+/// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH: &str = "trash";
 
-/// Whose a cache is, and who had it last.
+/// The owner of a cache and the lease that last used it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// Team and job key.
+    /// The cache's name, made of the team and the job key.
     name: String,
-    /// The user that its files belong to.
+    /// The user that owns the cache's files.
     uid: Option<u32>,
     boot_id: String,
-    /// Of the lease.
+    /// The epoch of the lease that last used the cache.
     pub(crate) epoch: u64,
     pub(crate) used: SystemTime,
 }
 
-/// What a cache had after some lease. It is written once all of that is on the disk.
+/// The sizes of a cache's contents after a lease. This is written only once the contents are synced to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Measured {
-    /// Of that lease.
+    /// The epoch of the lease after which the cache was measured.
     pub(crate) epoch: u64,
     pub(crate) pieces: Vec<Piece>,
 }
 
-/// What is dropped whole: a part, or one tool's folder in the shared part. Half a registry is worse than none.
+/// The unit of cache eviction: a whole part, or one tool's directory in `.cache`. Partly deleting one could corrupt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Piece {
-    /// From the cache's folder on.
+    /// The path, relative to the cache's directory.
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
-    /// When a file in it was read or written last, in seconds of Unix time.
+    /// The Unix time, in seconds, at which any file in the piece was last read or written.
     pub(crate) used: i64,
 }
 
-/// Where a worker with this folder keeps its caches. Release 0.1.0 leaves `kept` alone, should it come back.
+/// Returns the cache store within a worker's directory. It is under `kept`, which release 0.1.0 leaves alone after a
+/// downgrade.
 pub(crate) fn store(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
@@ -100,7 +103,7 @@ fn place_of(roots: &Roots, name: &str) -> PathBuf {
     store(&roots.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
-/// The record of a cache; none where it has none that can be read.
+/// Reads a cache's record. Returns `None` if it is missing or unreadable.
 pub(crate) fn record_of(cache: &Path) -> Option<Record> {
     record::read(&cache.join(RECORD)).ok().flatten()
 }
@@ -109,13 +112,15 @@ pub(crate) fn measured(cache: &Path) -> Measured {
     record::read(&cache.join(MEASURED)).ok().flatten().unwrap_or_default()
 }
 
-/// Whether this worker's jobs are kept from the caches of others.
+/// Returns `true` if this worker can have caches, which requires that jobs cannot reach each other's.
 pub(crate) fn are_possible(roots: &Roots) -> bool {
     roots.uid().is_some() || roots.host().capabilities().namespaces && roots.host().closes_privileges()
 }
 
-/// Gives a lease the cache of this name, before its first command. `is_wanted`: else it begins with an empty one, which replaces that.
-/// `uid`: the job's user. To be repeated after any failure or crash.
+/// Moves the named cache to a lease, before its first command. Safe to retry after a failure or crash.
+///
+/// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
+/// user.
 pub(crate) fn take(
     lease: &LeasePaths,
     name: &str,
@@ -131,7 +136,7 @@ pub(crate) fn take(
             && record_of(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_whole(&record))
         {
             fs::rename(&kept, &held)?;
-            // A power cut must not bring it back with what the job has half written.
+            // Sync the rename, so that a power cut cannot put a half-written cache back in the store.
             File::open(store(&roots.folder()))?.sync_all()?;
         } else {
             discard(&store(&roots.folder()), &kept)?;
@@ -149,31 +154,33 @@ pub(crate) fn take(
         fs::rename(held.join(part_of(path)), lease.home().join(path))?;
         failpoint::hit("agent.cache.after_part_taken");
     }
-    // A job without a project begins in an empty folder.
+    // A job without a project starts in an empty directory.
     if has_project { missing_is_fine(fs::rename(held.join(WORK), lease.work())) } else { Ok(()) }
 }
 
-/// A project is sent under this lease: its working folder is to be kept, if anything is.
+/// Records that a project was sent under this lease, so that its working directory is cached. Does nothing if the lease
+/// has no cache.
 pub(crate) fn note_project(lease: &LeasePaths) -> io::Result<()> {
     missing_is_fine(record::private(&held(lease).join(HAS_PROJECT)).map(drop))
 }
 
-/// Takes a lease's cache back, and gives its name; none where it has none, or the host was restarted under its job. To be repeated after
-/// any failure or crash.
+/// Moves a lease's cache back to the store and returns its name. Safe to retry after a failure or crash.
+///
+/// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
     let (roots, held, boot_id) = (lease.roots(), held(lease), process::boot_id()?);
     let record = record_of(&held).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| are_possible(roots)) else { return Ok(None) };
     let cache = open(rustix::fs::CWD, &held)?;
     for path in IN_HOME.map(Path::new) {
-        // What is no folder, or is closed, goes with the lease.
+        // A part that is inaccessible or not a directory is deleted with the lease.
         let _ = move_folder(&lease.home(), path, &cache, &part_of(path));
         failpoint::hit("agent.cache.after_part_kept");
     }
     if held.join(HAS_PROJECT).exists() && lease.work().exists() {
         missing_is_fine(fs::rename(held.join(WORK), lease.folder().join("earlier-work")))?;
         if let Ok(work) = move_folder(&lease.folder(), Path::new(WORK), &cache, WORK) {
-            // It was this job's word.
+            // The outcome file applies only to the job that wrote it.
             let _ = rustix::fs::unlinkat(work, OUTCOME, AtFlags::empty());
         }
     }
@@ -188,7 +195,7 @@ pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
     Ok(Some(record.name))
 }
 
-/// Drops all caches of a worker, also those that its leases have.
+/// Discards all of a worker's caches, including those held by its leases.
 pub(crate) fn drop_all(roots: &Roots) -> io::Result<()> {
     for epoch in roots.epochs()? {
         missing_is_fine(fs::remove_file(held(&roots.lease(epoch)).join(RECORD)))?;
@@ -197,13 +204,13 @@ pub(crate) fn drop_all(roots: &Roots) -> io::Result<()> {
     kept_in(&store).iter().try_for_each(|cache| discard(&store, cache))
 }
 
-/// The caches in a store.
+/// Lists the caches in a store.
 pub(crate) fn kept_in(store: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(store).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name() != TRASH).map(|entry| entry.path()).collect()
 }
 
-/// Puts a cache, or a piece of one, where it is deleted later.
+/// Moves a cache, or a piece of one, to the trash to be deleted later.
 pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(());
@@ -212,7 +219,7 @@ pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
     missing_is_fine(fs::rename(path, store.join(TRASH).join(uuid::Uuid::new_v4().simple().to_string())))
 }
 
-/// The name that a folder of HOME has in a cache.
+/// Returns the name under which a directory in HOME is stored in a cache.
 fn part_of(path: &Path) -> String {
     path.to_string_lossy().replace('/', "+")
 }
@@ -221,13 +228,13 @@ fn missing_is_fine(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// Opens a folder, and no link to one.
+/// Opens a directory without following a symlink.
 pub(crate) fn open(above: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::openat(above, name, flags, Mode::empty())?)
 }
 
-/// Moves a job's folder, which is at `path` below `top`, into a cache; and gives it.
+/// Moves the job's directory at `top/path` into a cache, and returns a handle to it.
 fn move_folder(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
     let mut names = path.iter();
     let name = names.next_back().ok_or(ErrorKind::InvalidInput)?;
@@ -237,7 +244,8 @@ fn move_folder(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Resu
         return Err(ErrorKind::NotADirectory.into());
     }
     rustix::fs::renameat(&above, name, cache, part)?;
-    // In a plan that deletes before it stops, a process may have put something else there meanwhile.
+    // If the cleaning plan deletes files before it stops the job, a process may have swapped the directory since the
+    // check.
     open(cache, part).inspect_err(|_| {
         let _ = rustix::fs::unlinkat(cache, part, AtFlags::empty());
     })

@@ -1,18 +1,18 @@
-//! Where the further folders that a pool names really are: an operator may have put links in their ways.
+//! Resolves a pool's extra directories to their real paths, since an operator may have configured them through
+//! symlinks.
 //!
-//! `/srv/ci` may be a link to the disk that is large enough. Steps follow no link, because a job could have made one; so the
-//! links are followed here, once, and everything else goes by the real path. A job that may change what the agent's user may
-//! could put a link in the place of a folder, and have cleaning empty another. So the ways are noted before each job, and
-//! hold until the folders were emptied.
+//! For example, `/srv/ci` may link to a larger disk. Cleaning steps never follow links, because a job could have
+//! created them. Links are therefore resolved once, here, and all other code uses the real path. A job with the same
+//! permissions as the agent could replace a directory with a link and make cleaning empty a different one. To prevent
+//! that, the real paths are recorded before each job and stay fixed until the directories have been emptied.
 //!
 //! ```text
-//!   kept/ways   the real path of each folder, by its name, while there may be something of a job
+//!   kept/ways   maps each configured path to its real path, while a job's files may remain
 //! ```
 //!
-//! Invariants
-//! * No link is followed that a job may have made or changed.
+//! # Invariants
 //!
-//! Never here: whether a folder may be emptied.
+//! * A link that a job may have created or changed is never followed.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,19 +28,20 @@ use serde::Deserialize;
 use crate::host::{Roots, reach};
 use crate::os::{mounts, record};
 
-/// Links in one way; as many as the kernel follows.
+/// The maximum number of symlinks to follow in one path, which matches the kernel's limit.
 const LINKS: u32 = 40;
 
-/// Real paths by names.
+/// A map from each configured path to its real path.
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
 
-/// The real paths of these folders, in their order.
+/// Returns the real paths of these directories, in the same order.
 pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
     }
     let noted = record::read::<RealPaths>(&path(roots))?;
-    // Asked for foreign links only: an agent may have many workers, and looks at the ways of each.
+    // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
+    // workers.
     let jobs = LazyCell::new(|| -> io::Result<Vec<u32>> {
         let others = roots.host().others(roots.worker())?;
         Ok(others.iter().chain([roots]).filter_map(Roots::uid).collect())
@@ -52,7 +53,7 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
     let real = |folder: &PathBuf| -> io::Result<PathBuf> {
         let was = match &noted {
             Some(noted) => noted.get(folder).cloned(),
-            // Agents of release 0.1.0 note no ways, and give no job a folder behind a link.
+            // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
             None => (reach::is_noted(roots)? && was_given(roots, folder)?).then(|| folder.clone()),
         };
         match was {
@@ -65,7 +66,7 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
     named.iter().map(real).collect()
 }
 
-/// Whether a job was given this further folder, as the worker's baseline says.
+/// Returns `true` if the worker's baseline shows that a job was given this extra directory.
 fn was_given(roots: &Roots, folder: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
@@ -76,7 +77,7 @@ fn was_given(roots: &Roots, folder: &Path) -> io::Result<bool> {
     Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(folder))))
 }
 
-/// Notes the ways for a job that is about to begin.
+/// Records the real paths of the extra directories before a job starts.
 pub(crate) fn note(roots: &Roots, named: &[String], folders: &[PathBuf]) -> io::Result<()> {
     if named.is_empty() {
         return Ok(());
@@ -85,14 +86,15 @@ pub(crate) fn note(roots: &Roots, named: &[String], folders: &[PathBuf]) -> io::
     record::write_unsynced(&path(roots), &ways)
 }
 
-/// Takes the links as they are: an operator has resumed the worker. What was no link stays none.
+/// Accepts the current link targets after an operator has resumed the worker. Paths that had no links still may not
+/// gain any.
 pub(crate) fn accept(roots: &Roots) -> io::Result<()> {
     let Some(mut ways) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
     ways.retain(|name, real| name == real);
     record::write_unsynced(&path(roots), &ways)
 }
 
-/// Forgets the ways, after a plan that has emptied the folders.
+/// Deletes the recorded real paths if the plan has emptied the directories.
 pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
@@ -107,15 +109,16 @@ fn path(roots: &Roots) -> PathBuf {
     roots.kept().join("ways")
 }
 
-/// Who turns a link may have the next cleaning empty any folder. The names last: evidence is cut at its end.
+/// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
+/// come last, because long evidence is truncated at the end.
 fn link_changed(folder: &Path, was: &Path) -> io::Error {
     let (folder, was) = (folder.display(), was.display());
     let words = format!("link changed during the job, put it back or resume the worker: {folder} led to {was}");
     io::Error::new(io::ErrorKind::InvalidInput, words)
 }
 
-/// Follows the links in a path, but for those that users of jobs have made: steps find these, and take them away. What is
-/// not there yet keeps its name.
+/// Resolves the symlinks in a path. Links owned by a job's user are not followed, so that cleaning steps find and
+/// remove them. Components that do not exist yet are kept as they are.
 fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
@@ -151,7 +154,7 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
     Ok(real)
 }
 
-/// The parts of a path, the first one last.
+/// Returns the components of a path in reverse order.
 fn parts(path: &Path) -> Vec<OsString> {
     let part = |part: Component<'_>| match part {
         Component::Normal(_) | Component::ParentDir => Some(part.as_os_str().to_owned()),

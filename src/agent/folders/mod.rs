@@ -1,7 +1,7 @@
-//! The further folders that a pool names for its workers: which are allowed, where they really are, and what they were. And those of
-//! jobs that wait to be deleted.
+//! Manages a worker's directories: validating, resolving and restoring the extra directories that its pool configures,
+//! keeping caches, and setting job directories aside for deletion.
 //!
-//! Never here: emptying a folder.
+//! Emptying directories is the responsibility of `cleanup`.
 
 mod allowed;
 pub(crate) mod aside;

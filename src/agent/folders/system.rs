@@ -1,10 +1,8 @@
-//! The system's folders on this host, whatever names lead to them.
+//! Recognizes this host's system directories under any of their paths.
 //!
-//! `/bin` may be a link to `/usr/bin`, `/home` one to another disk, and `/srv/root` the whole host once more by a bind
-//! mount. So a folder is compared with the list of `remuda_wire::convert::folders` by its own path, by the real paths of
-//! that list, and by the other paths that mounts give it.
-//!
-//! Never here: touching a folder.
+//! `/bin` may be a link to `/usr/bin`, `/home` may link to another disk, and `/srv/root` may be a bind mount of the
+//! whole host. A directory is therefore compared with the list in `remuda_wire::convert::folders` by its own path,
+//! against the real paths of the list's entries, and by any other paths at which it is mounted.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,30 +11,30 @@ use remuda_wire::convert::folders::{Protection, SYSTEM, conflict};
 
 use crate::os::mounts;
 
-/// The list as it is on one host: by name, and by real path where that is another.
+/// The protected directories of one host, each listed by its usual path and, if different, its real path.
 pub(super) struct SystemFolders(Vec<(PathBuf, Protection)>);
 
 impl SystemFolders {
-    /// That of the host whose root is at this path.
+    /// Builds the list for the host whose root directory is `root`.
     pub(super) fn below(root: &Path) -> Self {
         let mut listed = Vec::with_capacity(SYSTEM.len());
         for (name, kept) in SYSTEM {
             let path = root.join(name.trim_start_matches('/'));
-            // What cannot be entered has its name at least.
+            // A directory that cannot be resolved is still protected under its usual path.
             let real = fs::canonicalize(&path).ok().filter(|real| *real != path);
             listed.extend([Some(path), real].into_iter().flatten().map(|path| (path, kept)));
         }
         Self(listed)
     }
 
-    /// The same with this folder, which has no links in it, and all that is in it.
+    /// Also protects `directory` and all of its contents. The path must not contain symlinks.
     pub(super) fn and(mut self, folder: &Path) -> Self {
         self.0.push((folder.to_owned(), Protection::Whole));
         self
     }
 
-    /// The system folder that this one is, holds or lies in, if a pool may not have it for that. `folder` has no links in
-    /// it.
+    /// Returns the system directory that `directory` overlaps in a way that pools may not, if any. The path must not
+    /// contain symlinks.
     pub(super) fn conflict(&self, folder: &Path) -> io::Result<Option<&Path>> {
         let among = |folder: &Path| conflict(folder, self.0.iter().map(|(listed, kept)| (listed.as_path(), *kept)));
         match among(folder) {
@@ -49,8 +47,8 @@ impl SystemFolders {
     }
 }
 
-/// On hosts that ostree updates, /var with all that people keep there is `/sysroot/ostree/deploy/<system>/var` once more.
-/// That it lies in /sysroot says nothing then.
+/// Returns `true` if `path` is under `/sysroot/ostree/deploy/<system>/var`. On ostree hosts that is a second path to
+/// `/var`, including its user data, so being under `/sysroot` does not make it a system directory.
 fn is_var_of_ostree(path: &Path) -> bool {
     let within = path.strip_prefix("/sysroot/ostree/deploy").ok();
     within.and_then(|within| within.components().nth(1)).is_some_and(|part| part.as_os_str() == "var")
@@ -62,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    // In a made tree: no folder of the host that runs the test is ever named.
+    // This test uses a temporary tree and never refers to the test host's own directories.
     #[test]
     fn a_system_folder_is_known_by_every_name() {
         let place = tempfile::tempdir().unwrap();

@@ -1,18 +1,18 @@
-//! Groups of processes in cgroup v2: one per lease, below a folder that the agent makes.
+//! Manages cgroup v2 groups: one per lease, under a directory that the agent creates.
 //!
-//! A group catches every descendant, also one that forked twice and made its own session, and is killed at once. Only the
-//! core files are used (`cgroup.procs`, `cgroup.events`, `cgroup.kill`, `cgroup.freeze`), which need no controller, so a
-//! hybrid host with v2 at /sys/fs/cgroup/unified does as well. The mount is looked up in /proc/self/mountinfo.
+//! A cgroup contains every descendant of a job, even one that double-forks and starts its own session, and can be
+//! killed as a unit. Only the core files are required (`cgroup.procs`, `cgroup.events`, `cgroup.kill`,
+//! `cgroup.freeze`). They need no controller, so a hybrid host with v2 at /sys/fs/cgroup/unified works too. The mount
+//! point is read from /proc/self/mountinfo.
 //!
 //! ```text
-//! <mount>/<own group>/remuda-<instance>/<pool.worker>-<epoch>/{self, job}      self: the supervisor; job: what it started
+//! <mount>/<own group>/remuda-<instance>/<pool.worker>-<epoch>/{self, job}      self: the supervisor; job: its children
 //! ```
 //!
-//! Invariants
-//! * A group that is gone counts as empty.
-//! * Nothing is ever moved into a group but by itself.
+//! # Invariants
 //!
-//! Never here: deciding which group may be killed.
+//! * A cgroup that no longer exists counts as empty.
+//! * A process only ever moves itself into a cgroup.
 
 use std::collections::HashSet;
 use std::ffi::{CStr, CString};
@@ -26,18 +26,19 @@ use rustix::io::Errno;
 use crate::os::process::Pid;
 use crate::os::{kernel, mounts};
 
-/// The groups that a supervisor makes in its lease's.
+/// The child cgroups that a supervisor creates in its lease's cgroup.
 const MADE: [&str; 2] = ["self", "job"];
 
 mod limits {
-    /// Groups looked at below one group; a job that nests deeper or wider is listed no further, and is killed as a whole
-    /// all the same.
+    /// The maximum number of descendant cgroups to list. A job that creates more is still killed as a whole.
     pub(super) const GROUPS: usize = 4096;
-    /// Rounds of reading and signalling where the kernel has no `cgroup.kill`: the first are over before all are frozen.
+    /// The maximum number of list-and-kill rounds on kernels without `cgroup.kill`. The first rounds may finish before
+    /// every process is frozen.
     pub(super) const KILL_ROUNDS: u32 = 50;
 }
 
-/// A folder in which this process can make groups: `preferred` if it still can, its own group, else the root of the mount.
+/// Finds a directory in which this process can create cgroups. Tries `preferred`, then its own cgroup, then the root of
+/// the mount.
 pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     let own = own_group();
     let mounts = mounts::read().ok()?;
@@ -53,7 +54,8 @@ pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     candidates.into_iter().find(|base| can_make_groups(base))
 }
 
-/// The group of a unit, where systemd has put its process into one within (`DelegateSubgroup`). It marks what it delegates.
+/// Returns the systemd unit's cgroup if systemd put this process in a subgroup of it (`DelegateSubgroup`). systemd
+/// marks delegated cgroups with an extended attribute.
 fn unit_around(own: &Path) -> Option<PathBuf> {
     let is_delegated = |group: &Path| {
         let mut value = [0; 1];
@@ -63,25 +65,26 @@ fn unit_around(own: &Path) -> Option<PathBuf> {
     Some(around.to_path_buf())
 }
 
-/// Has groups in `group` account for their memory, where the kernel lets them: it refuses a group that has processes itself.
+/// Tries to enable memory accounting for the children of `group`. The kernel refuses if `group` itself contains
+/// processes.
 pub(crate) fn account_memory_in(group: &Path) {
-    // Where the controller is not to be had the measure is absent, and says so.
+    // If the controller is unavailable, memory usage is reported as missing.
     let _ = fs::write(group.join("cgroup.subtree_control"), "+memory");
 }
 
-/// The same for groups that are made in `groups`.
+/// Tries to enable memory accounting for the cgroups that will be created in `groups`.
 pub(crate) fn account_memory_below(groups: &Path) {
     hand_down_below(groups, "+memory");
 }
 
-/// Gives the groups in a lease's `group` a controller (`+name`), as far as the host has it.
+/// Enables a controller (`+name`) for the children of a lease's `group`, if the host has that controller.
 pub(crate) fn hand_down(group: &Path, controller: &str) {
     group.parent().into_iter().for_each(|groups| hand_down_below(groups, controller));
     let _ = fs::write(group.join("cgroup.subtree_control"), controller);
 }
 
-/// The same for groups that are made in `groups`, whose unit may have to begin with it. Only a unit whose processes are in a group
-/// within: in any other, systemd could not start them again.
+/// Enables a controller for the cgroups created in `groups`, first enabling it on the enclosing systemd unit if needed.
+/// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
 fn hand_down_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_group()?;
@@ -93,19 +96,19 @@ fn hand_down_below(groups: &Path, controller: &str) {
     }
 }
 
-/// Whether groups that are made in `groups` can limit their memory.
+/// Returns `true` if cgroups created in `groups` support memory limits.
 pub(crate) fn limits_memory(groups: &Path) -> bool {
     kernel::text(groups.join("cgroup.subtree_control"))
         .is_ok_and(|names| names.split_whitespace().any(|it| it == "memory"))
 }
 
-/// Whether groups in `base` can be killed by one write.
+/// Returns `true` if cgroups in `base` support `cgroup.kill`.
 pub fn has_kill(base: &Path) -> bool {
     with_trial(base, |trial| trial.join("cgroup.kill").exists())
 }
 
 fn can_make_groups(base: &Path) -> bool {
-    // Moving a process asks for write access at the common ancestor of its old and its new group.
+    // Moving a process requires write access to the common ancestor of its old and new cgroups.
     let entry = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
     entry && with_trial(base, |trial| trial.join("cgroup.events").exists())
 }
@@ -121,58 +124,58 @@ fn with_trial(base: &Path, look: impl FnOnce(&Path) -> bool) -> bool {
     fs::remove_dir(&trial).is_ok() && found
 }
 
-/// This process's group in v2, relative to the mount.
+/// Returns this process's v2 cgroup, relative to the mount point.
 pub(crate) fn own_group() -> Option<PathBuf> {
     group_of("self")
 }
 
-/// The same of another process, by its number.
+/// Returns the v2 cgroup of the process with this pid, relative to the mount point.
 pub(crate) fn group_of(process: impl std::fmt::Display) -> Option<PathBuf> {
     let text = kernel::text(format!("/proc/{process}/cgroup")).ok()?;
     let path = text.lines().find_map(|line| line.strip_prefix("0::"))?;
     let relative = path.trim_start_matches('/');
-    // A group outside this namespace reads as `/..`; it cannot be reached through the mount.
+    // A cgroup outside this namespace appears as `/..` and cannot be reached through the mount.
     (!relative.is_empty() && !relative.starts_with("..")).then(|| PathBuf::from(relative))
 }
 
-/// One group; it need not exist.
+/// A handle to a cgroup, which may not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cgroup {
     path: PathBuf,
 }
 
 impl Cgroup {
-    /// The group at `path`, a folder in a cgroup v2 mount.
+    /// Returns a handle to the cgroup at `path`, a directory in a cgroup v2 mount.
     pub fn at(path: PathBuf) -> Self {
         Self { path }
     }
 
-    /// Where it is.
+    /// Returns the path of the cgroup's directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A group inside this one.
+    /// Returns a handle to the child cgroup with this name.
     pub fn child(&self, name: &str) -> Self {
         Self { path: self.path.join(name) }
     }
 
-    /// Makes it, with those above it.
+    /// Creates the cgroup and any missing ancestors.
     pub fn create(&self) -> io::Result<()> {
         fs::create_dir_all(&self.path)
     }
 
-    /// Whether it exists.
+    /// Returns `true` if the cgroup exists.
     pub fn exists(&self) -> bool {
         self.path.is_dir()
     }
 
-    /// Moves this process into it, with all its threads.
+    /// Moves this process and all its threads into the cgroup.
     pub fn enter(&self) -> io::Result<()> {
         fs::write(self.path.join("cgroup.procs"), "0")
     }
 
-    /// Whether a process lives in it or below. Zombies do not count.
+    /// Returns `true` if the cgroup or a descendant contains a live process. Zombies do not count.
     pub fn populated(&self) -> io::Result<bool> {
         match kernel::text(self.path.join("cgroup.events")) {
             Ok(text) => Ok(text.lines().any(|line| line == "populated 1")),
@@ -181,7 +184,7 @@ impl Cgroup {
         }
     }
 
-    /// The processes in it and below.
+    /// Lists the processes in the cgroup and its descendants.
     pub fn processes(&self) -> io::Result<Vec<Pid>> {
         let mut found = Vec::new();
         for group in self.with_groups_below()? {
@@ -195,17 +198,17 @@ impl Cgroup {
         Ok(found)
     }
 
-    /// Kills everything in it and below, at once where `at_once` says that the kernel can.
+    /// Kills every process in the cgroup and its descendants. Set `has_kill_file` if the kernel supports `cgroup.kill`.
     pub fn kill(&self, at_once: bool) -> io::Result<()> {
         if at_once {
             self.thaw()?;
             match fs::write(self.path.join("cgroup.kill"), "1") {
-                // One by one, then.
+                // Threaded cgroups do not support `cgroup.kill`, so fall back to killing each process.
                 Err(error) if is_threaded(&error) => {}
                 killed => return ignore_gone(killed),
             }
         }
-        // Who is frozen forks no more, and can be killed all the same.
+        // Frozen processes cannot fork, but can still be killed.
         ignore_gone(fs::write(self.path.join("cgroup.freeze"), "1"))?;
         let killed = self.kill_one_by_one();
         self.thaw()?;
@@ -219,7 +222,8 @@ impl Cgroup {
                 break;
             }
             for pid in processes {
-                // The pid was just read from the group; one reused within these microseconds is the price of an old kernel.
+                // The pid was just read from the cgroup. On old kernels, the tiny risk that it has since been reused is
+                // unavoidable.
                 crate::os::process::kill_pid(pid);
             }
             std::thread::yield_now();
@@ -227,7 +231,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Lets a frozen group go on, so that it can hear signals.
+    /// Unfreezes the cgroup and its descendants, so that their processes can handle signals.
     pub fn thaw(&self) -> io::Result<()> {
         for group in self.with_groups_below()? {
             ignore_gone(fs::write(group.join("cgroup.freeze"), "0"))?;
@@ -235,10 +239,10 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Removes it and the groups below, innermost first and however many there are. Fails (busy) while a process is in one
-    /// of them; those without are gone then.
+    /// Removes the cgroup and all its descendants, innermost first. If one still contains a process, this removes the
+    /// empty ones and fails with `EBUSY`.
     pub fn remove(&self) -> io::Result<()> {
-        // Mostly there are no others, and no list is needed.
+        // Usually these are the only children, which avoids listing the directory.
         for name in MADE {
             let _ = fs::remove_dir(self.path.join(name));
         }
@@ -255,8 +259,8 @@ impl Cgroup {
             Ok(folder) => folder,
             Err(error) => return ignore_gone(Err(error.into())),
         };
-        // Names on the way down, each with those in it that are busy. Only the innermost folder is open: paths as long as
-        // the nesting would not be accepted.
+        // The path to the current cgroup, with each level's busy children. Walk by descriptor and keep only the
+        // innermost one open, because deeply nested paths would exceed the kernel's length limit.
         let mut way: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
         let mut refused = None;
         while let Some((name, busy)) = way.last() {
@@ -293,7 +297,7 @@ impl Cgroup {
         }
     }
 
-    /// It and the groups below, outer ones first; empty if it is gone.
+    /// Lists the cgroup and its descendants, parents first. Returns an empty list if the cgroup does not exist.
     fn with_groups_below(&self) -> io::Result<Vec<PathBuf>> {
         let mut groups = Vec::new();
         if !self.exists() {
@@ -325,12 +329,12 @@ fn pids(text: &str) -> impl Iterator<Item = Pid> {
     text.lines().filter_map(|line| line.parse::<Pid>().ok()).filter(|pid| *pid > 0)
 }
 
-/// What the kernel says of a group that a job made threaded: that it holds threads, and processes are not to be had.
+/// Returns `true` for the error that a threaded cgroup gives for operations on whole processes.
 fn is_threaded(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
 }
 
-/// The processes whose threads are in a threaded group.
+/// Lists the processes that have threads in a threaded cgroup.
 fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
     let threads = match kernel::text(group.join("cgroup.threads")) {
         Ok(text) => text,
@@ -350,7 +354,7 @@ fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
     Ok(found)
 }
 
-/// A group in this one that is not among these.
+/// Returns the name of any child cgroup that is not in `busy`.
 fn group_in(folder: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CString>> {
     for entry in rustix::fs::Dir::read_from(folder)? {
         let entry = match entry {
@@ -367,7 +371,7 @@ fn group_in(folder: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CStr
     Ok(None)
 }
 
-/// The groups directly below `base`, by name.
+/// Lists the names of the cgroups directly under `base`.
 pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(base) {
         Ok(entries) => entries,
@@ -378,7 +382,7 @@ pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
     Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
-/// A group's files vanish with ENOENT before the lookup and with ENODEV after it.
+/// Returns `true` if the error means that the cgroup was removed: ENOENT before the file lookup, or ENODEV after it.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error())
 }
@@ -430,11 +434,12 @@ mod tests {
         group.create().unwrap();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut here = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
-        // More than are listed at once.
+        // Create more cgroups than one listing returns.
         for number in 0..limits::GROUPS + 10 {
             rustix::fs::mkdirat(&here, format!("beside-{number}"), Mode::RWXU).unwrap();
         }
-        // A path of them would have ten times the length that is accepted. The kernel takes longer for each further level.
+        // The full path is ten times the length limit. Long names keep the depth low, because each level slows the
+        // kernel down.
         let name = "d".repeat(200);
         for _ in 0..200 {
             rustix::fs::mkdirat(&here, &name, Mode::RWXU).unwrap();

@@ -1,10 +1,8 @@
-//! The agent's own code in memory: what is not at work is given back.
+//! Periodically releases the agent's resident code pages.
 //!
-//! The agent is a part of a program that is also a replica and a command line, and starting leads through much of it. The
-//! kernel keeps such pages until another process needs memory, and on a worker's host that is the job. What is needed
-//! again is found in the kernel's cache of the file.
-//!
-//! Never here: data.
+//! The agent shares its binary with the replica and the CLI, and startup touches much of that code. The kernel keeps
+//! those pages resident until another process needs the memory, which on a worker's host is the job. Pages that are
+//! needed again are reloaded from the page cache.
 
 #![expect(unsafe_code, reason = "there is no safe call for it; see `give_back`")]
 
@@ -15,10 +13,11 @@ use rustix::mm::Advice;
 
 use crate::os::kernel;
 
-/// Between two times. An agent at rest needs some hundred pages again each time, some milliseconds' work.
+/// The time between releases. After each one, an idle agent spends a few milliseconds faulting a few hundred pages back
+/// in.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Gives back what is not at work, again and again, for as long as it is awaited.
+/// Releases the code pages periodically, until the future is dropped or a release fails.
 pub(crate) async fn release_always() {
     let mut turns = tokio::time::interval(EVERY);
     turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -31,18 +30,19 @@ pub(crate) async fn release_always() {
     }
 }
 
-/// Gives back every page of code that came from a file.
+/// Releases every file-backed code page.
 fn release() -> io::Result<()> {
     for line in kernel::text("/proc/self/maps")?.lines() {
         let Some((from, length)) = code_of_a_file(line) else { continue };
-        // SAFETY: the pages were read from a file and cannot be written here, so that the next access finds
-        // the same bytes. The mapping itself stays.
+        // SAFETY: The pages are file-backed and read-only, so the next access sees the same bytes. The mapping itself
+        // stays in place.
         unsafe { rustix::mm::madvise(std::ptr::with_exposed_provenance_mut(from), length, Advice::LinuxDontNeed)? };
     }
     Ok(())
 }
 
-/// Where a mapping lies and how long it is, if it is code from a file: `from-until rights offset device inode path`.
+/// Parses a line of `/proc/self/maps` (`start-end permissions offset device inode path`). Returns the address and
+/// length if the mapping is file-backed code.
 fn code_of_a_file(line: &str) -> Option<(usize, usize)> {
     let mut fields = line.split_ascii_whitespace();
     let (range, rights, inode) = (fields.next()?, fields.next()?, fields.nth(2)?);

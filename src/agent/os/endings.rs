@@ -1,10 +1,10 @@
-//! Waiting for processes to end. The kernel says it at once through a handle; who looks again and again hears it late, and takes
-//! time from whoever is ending.
+//! Waits for processes to exit, using pidfds. Polling would notice an exit later and take CPU time from the exiting
+//! process.
 //!
-//! Invariants
-//! * However many processes are waited for, one handle is open: an agent stops all its jobs at once when it leaves.
+//! # Invariants
 //!
-//! Never here: ending a process.
+//! * Only one pidfd is open per call, however many processes are awaited, because an agent that leaves stops all its
+//!   jobs at once.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,23 +17,23 @@ use rustix::process::{Pid, PidfdFlags};
 use crate::os::process;
 use crate::os::process::Id;
 
-/// Waits for so long at most until all of these processes have ended. True once they have.
+/// Waits up to `timeout` for all of these processes to exit. Returns `true` if they did.
 pub(crate) fn wait(ids: &[Id], within: Duration) -> io::Result<bool> {
     wait_through(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, within)
 }
 
-/// The same by the handles that `open` gives.
+/// Like [`wait`], but gets each pidfd from `open`.
 fn wait_through(open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>, ids: &[Id], within: Duration) -> io::Result<bool> {
     let until = Instant::now() + within;
     let left = || until.saturating_duration_since(Instant::now());
     for id in ids {
         let Some(pid) = Pid::from_raw(id.pid) else { continue };
         let handle = match open(pid) {
-            // The handle holds on to whatever has the pid now; only then does it prove anything who that is.
+            // Check the identity after opening, because the pidfd pins whichever process has the pid at that moment.
             Ok(handle) if process::is_alive(*id) => handle,
-            // EINVAL: the pid became that of a thread which is no process.
+            // EINVAL means that the pid was reused for a thread that is not a group leader.
             Ok(_) | Err(Errno::SRCH | Errno::INVAL) => continue,
-            // No descriptor is left, for a moment: whoever waits looks again then, as without handles.
+            // Temporarily out of file descriptors. Sleep instead, and let the caller poll again.
             Err(Errno::MFILE | Errno::NFILE) => {
                 std::thread::sleep(left());
                 return Ok(false);
@@ -78,7 +78,7 @@ mod tests {
         children[0].kill().unwrap();
         assert!(!wait(&ids, moment).unwrap(), "one is left");
         children[1].kill().unwrap();
-        // Not collected yet: it is the end that counts.
+        // The process counts as exited even though it has not been reaped.
         assert!(wait(&ids, Duration::from_secs(30)).unwrap());
         for child in &mut children {
             child.wait().unwrap();

@@ -1,25 +1,25 @@
-//! Locks on files that are waited for with a deadline. A job without a user of its own may have the same lock, and a supervisor may
-//! be stopped while it has one: the agent would wait for as long as they like.
+//! Acquires file locks with a timeout.
 //!
-//! Never here: ending whoever has the lock.
+//! A job that shares the agent's user can hold the same lock, and a supervisor can be suspended while it holds one.
+//! Without a timeout, either could block the agent indefinitely.
 
 use std::fs::{File, TryLockError};
 use std::io;
 use std::time::{Duration, Instant};
 
-/// How often it is tried.
+/// The delay between attempts to take a lock.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// Who else may have a lock on the same file.
+/// The kind of file lock to take.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Lock {
-    /// Nobody.
+    /// A lock that excludes all other holders.
     Exclusive,
-    /// Others that share it.
+    /// A lock that can be held together with other shared locks.
     Shared,
 }
 
-/// Locks a file until it is closed. An error of the kind `WouldBlock`: for all this time another has had it.
+/// Locks a file until it is closed. Fails with `WouldBlock` if a conflicting lock is still held after `timeout`.
 pub(crate) fn lock(file: &File, lock: Lock, within: Duration) -> io::Result<()> {
     let until = Instant::now() + within;
     loop {

@@ -1,12 +1,10 @@
-//! What the kernel hands on from a process to all that it starts, beside environment, umask and signals: open files, priorities,
-//! and limits.
+//! Resets the open files, priorities and resource limits that child processes would otherwise inherit from the agent.
 //!
-//! An agent has them from its service manager or from the shell in which somebody has typed its name, and they are about the
-//! agent: a lock that this shell holds, or protection from the kernel's memory killer. Jobs, hooks and probes begin as if nobody
-//! had said anything. Other limits and the processors that the agent may use go on to them: that is how an administrator bounds
-//! a service.
+//! The agent gets these from its service manager or shell, and they are meant for the agent alone: for example, a lock
+//! that the shell holds, or protection from the OOM killer. Jobs, hooks and probes start with the defaults instead.
+//! Other limits and the CPU affinity are still inherited, because administrators use them to constrain a service.
 //!
-//! Never here: rights, see `sandbox`; signals.
+//! Privileges are handled in `sandbox`.
 
 #![expect(unsafe_code, reason = "rustix has no safe calls for them; each says why it is sound")]
 
@@ -18,26 +16,28 @@ use std::os::fd::{BorrowedFd, RawFd};
 use rustix::io::{Errno, FdFlags};
 use rustix::process::{Resource, Rlimit};
 
-/// Descriptors below are standard streams, which each child is given anew.
+/// The first file descriptor after the standard streams, which are set separately for each child.
 const FIRST_FREE: RawFd = 3;
-/// Nanoseconds by which the kernel may let a process wake late: its own default.
+/// The kernel's default timer slack: how many nanoseconds late it may wake a process.
 const TIMER_SLACK: Option<NonZeroU64> = NonZeroU64::new(50_000);
-/// Files that may be open at once, unless a program asks for more: what systemd lets a service ask for. Container engines give a
-/// billion, and programs that close each possible one before they start another, such as `fakeroot`, take minutes for that.
+/// The cap on the soft limit for open files, which matches systemd's default hard limit. Container engines allow a
+/// billion, which makes programs that close every possible descriptor, such as `fakeroot`, take minutes.
 const OPEN_FILES: u64 = 512 << 10;
-/// One process or thread, in `ioprio_set`.
+/// The `ioprio_set` selector for a single process or thread.
 const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 
-/// Keeps the files that this process was started with from all that it starts. What the standard library opens stays here anyway.
+/// Marks this process's inherited file descriptors close-on-exec, so that its children do not get them. The standard
+/// library already does this for the files that it opens.
 ///
 /// # Errors
-/// There is no /proc.
+///
+/// Fails if /proc is not mounted.
 pub fn keep_open_files() -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let number = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
         let Some(number) = number.filter(|number| *number >= FIRST_FREE) else { continue };
-        // SAFETY: it was open just now, and stays with whoever has it. If it was closed meanwhile the call fails; if another has
-        // its number, that one is not meant for children either.
+        // SAFETY: The descriptor was just listed as open, and this does not close it. If it has been closed since, the
+        // call fails. If its number was reused, the new file is not meant for children either.
         let file = unsafe { BorrowedFd::borrow_raw(number) };
         match rustix::io::fcntl_setfd(file, FdFlags::CLOEXEC) {
             Ok(()) | Err(Errno::BADF) => {}
@@ -47,11 +47,11 @@ pub fn keep_open_files() -> io::Result<()> {
     Ok(())
 }
 
-/// Gives this process the priorities of one that nobody has spoken for, and so what it starts. Without root's rights what was
-/// lowered stays so.
+/// Resets this process's priorities and limits to the defaults, which its children then inherit. Without root
+/// privileges, values that were lowered stay lowered.
 pub(crate) fn begin_anew() {
     let normal = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the kernel reads `normal`, which lives on, and is else given numbers only.
+    // SAFETY: The kernel only reads `normal`, which outlives the call. All other arguments are integers.
     unsafe {
         libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_OTHER, &raw const normal);
         libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, 0);

@@ -1,38 +1,38 @@
-//! Files that the kernel generates while they are read: below /proc, /sys and the like.
+//! Reads files that the kernel generates on demand, such as those in /proc and /sys.
 //!
-//! Their size is given as zero. The standard library therefore reads them in pieces that begin with 32 bytes, thousands of
-//! them for one look at all processes; and where a list changes meanwhile, its pieces do not fit together.
-//!
-//! Never here: what a file says.
+//! These files report a size of zero, so the standard library reads them in chunks that start at 32 bytes. One scan of
+//! all processes would take thousands of reads, and a list that changes between reads would come out inconsistent.
 
 use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::path::Path;
 
-/// Room for what is mostly read: what is longer takes further reads, and as much room.
+/// The initial buffer size, which fits most files. The buffer grows for longer ones.
 const ROOM: usize = 4096;
 
-/// A whole file.
+/// Reads a whole file.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     read_up_to(path, u64::MAX)
 }
 
-/// The first bytes of a file that a job can make as long as it likes.
+/// Reads at most `max_bytes` of a file. Use this for files whose length a job controls.
 pub(crate) fn read_up_to(path: impl AsRef<Path>, most: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(ROOM);
-    // Behind `take` the file's size is not asked for.
+    // `take` also stops the standard library from querying the file's size.
     File::open(path)?.take(most).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// A file of which the kernel makes all in one piece, so that one read has it; of a longer one than `room` its beginning.
+/// Reads a file that the kernel generates in one piece, using a single `read` call. Truncates the contents to the size
+/// of `buffer`.
 pub(crate) fn read_once(path: impl AsRef<Path>, room: &mut [u8]) -> io::Result<&[u8]> {
     let length = File::open(path)?.read(room)?;
     Ok(&room[..length])
 }
 
-/// A whole file of text. Bytes that are no text belong to names that users chose; these are never searched for.
+/// Reads a whole file as text, replacing invalid UTF-8. Such bytes only occur in user-chosen names, which callers never
+/// search for.
 pub(crate) fn text(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(String::from_utf8(read(path)?).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }

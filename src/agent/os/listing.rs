@@ -1,13 +1,11 @@
-//! Which processes there are: a list that is complete, without reading each of them each time.
+//! Lists all processes on the host, without rereading each one on every scan.
 //!
-//! A list of /proc is read entry by entry, while processes come and go: one that forks and ends within a millisecond is
-//! gone when its entry is read, and its child was not there yet when the list was. So the list is made again until it shows
-//! no new process; only then is it complete.
+//! /proc is read entry by entry while processes start and exit. A process that forks and exits within a millisecond may
+//! be gone when its entry is read, while its child was too new to be listed. The listing is therefore repeated until it
+//! shows no new process, and only then is it complete.
 //!
-//! Most processes of a host live for long, and when they began does not change. The kernel's number of a process's folder in
-//! /proc is another for each process, and comes with the list: whoever is known by it need not be read again.
-//!
-//! Never here: what a process does.
+//! Most processes are long-lived, and their start times never change. Each process's directory in /proc has a unique
+//! inode number, which the listing provides for free, so a process already known by that number need not be read again.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::DirEntryExt;
@@ -19,40 +17,41 @@ use crate::os::process;
 use crate::os::process::{Id, Pid, Process};
 
 mod limits {
-    /// Listings of /proc in one look. A host that starts a thousand processes each second settles within a few.
+    /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
+    /// needs only a few.
     pub(super) const LISTINGS: u32 = 24;
 }
 
-/// What lasts of a process.
+/// The cached facts about a process that never change.
 #[derive(Debug, Clone, Copy)]
 struct KnownProcess {
-    /// The number of its folder in /proc.
+    /// The inode number of the process's directory in /proc.
     folder: u64,
     id: Id,
-    /// Whether it is a thread of the kernel.
+    /// Whether the process is a kernel thread.
     kernel: bool,
 }
 
-/// Those of the last lists.
+/// The processes seen in recent scans, by pid.
 static KNOWN: Mutex<BTreeMap<Pid, KnownProcess>> = Mutex::new(BTreeMap::new());
 
-/// The processes of the host but kernel threads.
+/// The processes on the host, excluding kernel threads.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// Those that were read.
+    /// The processes that started at or after the requested time, with their details.
     pub processes: Vec<Process>,
-    /// Those that began before the time that was asked for.
+    /// The IDs of the processes that started before the requested time.
     pub older: Vec<Id>,
-    /// Whether the last listing showed no new process: then all that lived at that time are among them.
+    /// Whether the final pass found no new process, in which case every process alive at that moment is included.
     pub settled: bool,
 }
 
-/// Every process but kernel threads.
+/// Lists every process except kernel threads.
 pub(super) fn all() -> io::Result<Listing> {
     began_since(0)
 }
 
-/// The same, where those that began before this time are only named.
+/// Lists every process except kernel threads, returning only IDs for those that started before `time`.
 pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
@@ -87,7 +86,8 @@ pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
     Ok(found)
 }
 
-/// What is known of the process that has this folder. Where the kernel cannot give a folder its number it says 1.
+/// Returns the cached entry for a process if its inode number still matches. The kernel reports inode 1 when it cannot
+/// assign a number.
 fn known(pid: Pid, folder: u64) -> Option<KnownProcess> {
     KNOWN.lock().get(&pid).copied().filter(|known| known.folder == folder && folder > 1)
 }
@@ -103,7 +103,7 @@ mod tests {
         let own = process::own().unwrap();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
-        // The second list is made by what is known from the first.
+        // The second scan uses the entries cached by the first.
         for _ in 0..2 {
             let all = began_since(0).unwrap();
             assert!(all.older.is_empty());
