@@ -63,7 +63,7 @@ fn plain(name: &Path) -> io::Result<()> {
 fn check(name: &Path, folder: &Path, system: &SystemFolders) -> io::Result<()> {
     let Some(listed) = system.conflict(folder)? else { return Ok(()) };
     let at = if name == folder { String::new() } else { format!("leads to {}, which ", folder.display()) };
-    refused(name, &format!("{at}is, holds or lies in {}, a folder of the system's or the agent's", listed.display()))
+    refused(name, &format!("{at}overlaps {}, a directory that the system or the agent needs", listed.display()))
 }
 
 fn refused(name: &Path, why: &str) -> io::Result<()> {

@@ -134,11 +134,11 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
             Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_a_jobs(found.uid())?) => {
                 links += 1;
                 if links > LINKS {
-                    return Err(refused(format!("too many links on the way to {}", named.display())));
+                    return Err(refused(format!("too many symlinks in the path {}", named.display())));
                 }
                 if !is_ours(found.uid()) {
                     let (link, owner) = (next.display(), found.uid());
-                    return Err(refused(format!("{link} is a link that user {owner} has made; not followed")));
+                    return Err(refused(format!("{link} is a symlink owned by user {owner}; not followed")));
                 }
                 let target = fs::read_link(&next)?;
                 if target.is_absolute() {

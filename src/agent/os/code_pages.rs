@@ -4,7 +4,7 @@
 //! those pages resident until another process needs the memory, which on a worker's host is the job. Pages that are
 //! needed again are reloaded from the page cache.
 
-#![expect(unsafe_code, reason = "there is no safe call for it; see `give_back`")]
+#![expect(unsafe_code, reason = "there is no safe call for it; see `release`")]
 
 use std::io;
 use std::time::Duration;
