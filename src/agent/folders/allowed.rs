@@ -54,8 +54,8 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
 
 /// Rejects a path that is relative or contains `..`.
 fn plain(name: &Path) -> io::Result<()> {
-    let plain = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    if name.is_absolute() && plain { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
+    let is_normal = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
+    if name.is_absolute() && is_normal { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
 }
 
 /// Rejects a directory that overlaps one that the host or the agent needs. `name` is the configured path and
