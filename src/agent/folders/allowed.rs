@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::links;
-use super::system::SystemFolders;
+use super::system::SystemDirectories;
 use crate::host::Roots;
 use crate::supervisor;
 
@@ -26,11 +26,11 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
     }
     let own = |roots: &Roots| named.iter().map(|name| roots.further(name)).collect::<Vec<_>>();
     let names = own(roots);
-    names.iter().try_for_each(|name| plain(name))?;
-    let folders = links::real(&names, roots)?;
-    let system = SystemFolders::below(Path::new("/")).and(roots.host().state());
-    for (name, folder) in names.iter().zip(&folders) {
-        check(name, folder, &system)?;
+    names.iter().try_for_each(|name| check_absolute(name))?;
+    let directories = links::real(&names, roots)?;
+    let system = SystemDirectories::below(Path::new("/")).and(roots.host().state());
+    for (name, directory) in names.iter().zip(&directories) {
+        check(name, directory, &system)?;
     }
     for other in roots.host().others(roots.worker())? {
         let mut theirs = if other.pool() == roots.pool() { own(&other) } else { Vec::new() };
@@ -39,30 +39,30 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
         for epoch in other.epochs().unwrap_or_default() {
             theirs.extend(supervisor::folders(&other.lease(epoch)));
         }
-        for folder in &folders {
-            if let Some(shared) = theirs.iter().find(|theirs| theirs.starts_with(folder) || folder.starts_with(theirs))
+        for directory in &directories {
+            if let Some(shared) = theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
             {
                 // Put the path last, because long evidence is truncated at the end.
-                let (other, folder) = (other.worker(), folder.display());
-                let words = format!("shared with {other}, use {{worker}} in its path: {folder} ({})", shared.display());
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, words));
+                let (other, directory) = (other.worker(), directory.display());
+                let message = format!("shared with {other}, use {{worker}} in its path: {directory} ({})", shared.display());
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
         }
     }
-    Ok(folders)
+    Ok(directories)
 }
 
 /// Rejects a path that is relative or contains `..`.
-fn plain(name: &Path) -> io::Result<()> {
+fn check_absolute(name: &Path) -> io::Result<()> {
     let is_normal = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
     if name.is_absolute() && is_normal { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
 }
 
 /// Rejects a directory that overlaps one that the host or the agent needs. `name` is the configured path and
 /// `directory` is its real path.
-fn check(name: &Path, folder: &Path, system: &SystemFolders) -> io::Result<()> {
-    let Some(listed) = system.conflict(folder)? else { return Ok(()) };
-    let at = if name == folder { String::new() } else { format!("leads to {}, which ", folder.display()) };
+fn check(name: &Path, directory: &Path, system: &SystemDirectories) -> io::Result<()> {
+    let Some(listed) = system.conflict(directory)? else { return Ok(()) };
+    let at = if name == directory { String::new() } else { format!("leads to {}, which ", directory.display()) };
     refused(name, &format!("{at}overlaps {}, a directory that the system or the agent needs", listed.display()))
 }
 
@@ -77,7 +77,7 @@ mod tests {
 
     // This test calls only the check. These paths must never reach a real cleaning step.
     #[test]
-    fn what_the_host_needs_is_refused() {
+    fn rejects_system_and_agent_directories() {
         let bench = Bench::without(&["cgroup"]);
         let state = bench.roots.host().state();
         let wrong = [
@@ -99,20 +99,20 @@ mod tests {
             "",
             "/tmp/../etc",
         ];
-        let system = SystemFolders::below(Path::new("/")).and(state);
-        let check = |folder: &Path| plain(folder).and_then(|()| check(folder, folder, &system));
+        let system = SystemDirectories::below(Path::new("/")).and(state);
+        let check = |directory: &Path| check_absolute(directory).and_then(|()| check(directory, directory, &system));
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
-        for folder in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
-            assert!(check(folder).is_err(), "{}", folder.display());
+        for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
+            assert!(check(directory).is_err(), "{}", directory.display());
         }
-        for folder in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
-            assert!(check(Path::new(folder)).is_ok(), "{folder}");
+        for directory in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
+            assert!(check(Path::new(directory)).is_ok(), "{directory}");
         }
     }
 
     #[test]
-    fn no_folder_is_shared_between_workers() {
+    fn rejects_directories_shared_between_workers() {
         let bench = Bench::without(&["cgroup"]);
         let host = bench.roots.host();
         let other = host.roots("pools/ci/workers/w-10").unwrap();

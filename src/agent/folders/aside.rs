@@ -29,19 +29,19 @@ use crate::os::mounts;
 use crate::os::open::proc_path;
 
 /// The name prefix of directories that could not be deleted.
-const STAYS: &str = "stays-";
+const UNDELETED_PREFIX: &str = "stays-";
 
 /// Makes these entries of a worker's `aside` directory (at `aside_path`) inaccessible to jobs, where possible.
-pub(crate) fn close(host: &Host, place: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
-    if !host.capabilities().own_uid || !mounts::below(&[place.to_owned()])?.is_empty() {
+pub(crate) fn close(host: &Host, aside_path: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
+    if !host.capabilities().own_uid || !mounts::below(&[aside_path.to_owned()])?.is_empty() {
         return Ok(());
     }
     for name in names {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         // An entry that cannot be closed is deleted before the worker becomes available.
-        if let Ok(folder) = rustix::fs::openat(aside, name, flags, Mode::empty()) {
-            let _ = rustix::fs::chownat(&folder, c"", Some(geteuid()), Some(getegid()), AtFlags::EMPTY_PATH)
-                .and_then(|()| rustix::fs::chmod(proc_path(folder.as_fd()), Mode::RWXU));
+        if let Ok(directory) = rustix::fs::openat(aside, name, flags, Mode::empty()) {
+            let _ = rustix::fs::chownat(&directory, c"", Some(geteuid()), Some(getegid()), AtFlags::EMPTY_PATH)
+                .and_then(|()| rustix::fs::chmod(proc_path(directory.as_fd()), Mode::RWXU));
         }
     }
     Ok(())
@@ -50,12 +50,12 @@ pub(crate) fn close(host: &Host, place: &Path, aside: BorrowedFd<'_>, names: &[C
 /// Returns `true` if an entry of a worker's `aside` directory is inaccessible to jobs and awaiting deletion.
 pub(crate) fn is_closed(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
     host.capabilities().own_uid
-        && !name.to_bytes().starts_with(STAYS.as_bytes())
-        && rustix::fs::statat(aside, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|status| is_own(&status))
+        && !name.to_bytes().starts_with(UNDELETED_PREFIX.as_bytes())
+        && rustix::fs::statat(aside, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|status| is_private_directory(&status))
 }
 
 /// Returns `true` if `status` describes a directory that only the agent's user may enter.
-fn is_own(status: &Stat) -> bool {
+fn is_private_directory(status: &Stat) -> bool {
     FileType::from_raw_mode(status.st_mode) == FileType::Directory
         && status.st_uid == geteuid().as_raw()
         && Mode::from_raw_mode(status.st_mode) & (Mode::RWXU | Mode::RWXG | Mode::RWXO) == Mode::RWXU
@@ -69,12 +69,12 @@ pub(crate) fn all(host: &Host) -> io::Result<Vec<PathBuf>> {
 
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.
 pub(crate) fn is_anything(host: &Host) -> io::Result<bool> {
-    let holds = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
-    Ok(all(host)?.iter().any(|aside| holds(aside)))
+    let has_entries = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
+    Ok(all(host)?.iter().any(|aside| has_entries(aside)))
 }
 
 /// Marks a directory that could not be deleted, so that the next cleaning run handles it.
 pub(crate) fn leave_to_cleaning(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
-    let stays = [STAYS.as_bytes(), name.to_bytes()].concat();
-    rustix::fs::renameat_with(aside, name, aside, stays, RenameFlags::NOREPLACE)
+    let new_name = [UNDELETED_PREFIX.as_bytes(), name.to_bytes()].concat();
+    rustix::fs::renameat_with(aside, name, aside, new_name, RenameFlags::NOREPLACE)
 }

@@ -43,7 +43,7 @@ pub(crate) type AttributesByFolder = BTreeMap<String, FolderAttributes>;
 
 /// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The
 /// immutable and append-only flags are excluded, because cleaning always removes them.
-const CHOSEN: IFlags = IFlags::COMPRESSED
+const USER_FLAGS: IFlags = IFlags::COMPRESSED
     .union(IFlags::DIRSYNC)
     .union(IFlags::JOURNALING)
     .union(IFlags::NOATIME)
@@ -56,27 +56,27 @@ const CHOSEN: IFlags = IFlags::COMPRESSED
     .union(IFlags::from_bits_retain(0x4000_0000));
 
 /// The inode flags that prevent changes to a directory.
-const CLOSED: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+const WRITE_PROTECTION_FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
 /// The extended attributes that the kernel maintains itself, based on a file's contents.
-const MEASURED: [&str; 2] = ["security.ima", "security.evm"];
+const KERNEL_MANAGED_ATTRIBUTES: [&str; 2] = ["security.ima", "security.evm"];
 
 /// The maximum size of a file's list of attribute names, and of one value (XATTR_LIST_MAX, XATTR_SIZE_MAX).
-const ATTRIBUTE_BYTES: usize = 65_536;
+const MAX_ATTRIBUTE_BYTES: usize = 65_536;
 
 impl FolderAttributes {
     /// Returns `true` if this metadata matches the recorded metadata. Fields that were not recorded are ignored.
-    pub(crate) fn is_still(&self, was: &Self) -> bool {
-        (self.mode, self.owner, self.group) == (was.mode, was.owner, was.group)
-            && (was.flags.is_none() || self.flags == was.flags)
-            && (was.attributes.is_none() || self.attributes == was.attributes)
+    pub(crate) fn is_still(&self, recorded: &Self) -> bool {
+        (self.mode, self.owner, self.group) == (recorded.mode, recorded.owner, recorded.group)
+            && (recorded.flags.is_none() || self.flags == recorded.flags)
+            && (recorded.attributes.is_none() || self.attributes == recorded.attributes)
     }
 }
 
 /// Reads a directory's current metadata. Returns `None` if there is no directory at the path.
-pub(crate) fn look(folder: &Path) -> io::Result<Option<FolderAttributes>> {
-    match rustix::fs::open(folder, HANDLE, Mode::empty()) {
-        Ok(handle) => of(&handle).map(Some),
+pub(crate) fn look(directory: &Path) -> io::Result<Option<FolderAttributes>> {
+    match rustix::fs::open(directory, PATH_HANDLE_FLAGS, Mode::empty()) {
+        Ok(handle) => read_metadata(&handle).map(Some),
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -84,106 +84,106 @@ pub(crate) fn look(folder: &Path) -> io::Result<Option<FolderAttributes>> {
 
 /// Restores a directory's recorded metadata without touching its contents. Creates an empty directory if it is missing
 /// or was replaced.
-pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evidence: &mut Evidence) -> io::Result<()> {
-    let shown = || folder.as_os_str().as_bytes().escape_ascii().to_string();
-    let (Some(above), Some(name)) = (folder.parent(), folder.file_name()) else { return Ok(()) };
-    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", above.display()));
-    let above = open::open_folder(above, openat2)?.ok_or_else(missing)?;
-    let handle = match enter(&above, name) {
+pub(crate) fn restore(directory: &Path, recorded: &FolderAttributes, openat2: bool, evidence: &mut Evidence) -> io::Result<()> {
+    let shown = || directory.as_os_str().as_bytes().escape_ascii().to_string();
+    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return Ok(()) };
+    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", parent.display()));
+    let parent = open::open_folder(parent, openat2)?.ok_or_else(missing)?;
+    let handle = match open_child(&parent, name) {
         Ok(handle) => handle,
         Err(error @ (Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => {
             if error != Errno::NOENT {
-                rustix::fs::unlinkat(&above, name, AtFlags::empty())?;
+                rustix::fs::unlinkat(&parent, name, AtFlags::empty())?;
             }
-            rustix::fs::mkdirat(&above, name, Mode::RWXU)?;
+            rustix::fs::mkdirat(&parent, name, Mode::RWXU)?;
             evidence.note("made-again", shown());
-            enter(&above, name)?
+            open_child(&parent, name)?
         }
         Err(error) => return Err(error.into()),
     };
-    let place = CString::new(open::proc_path(handle.as_fd()))?;
-    let before = of(&handle)?;
+    let path = CString::new(open::proc_path(handle.as_fd()))?;
+    let before = read_metadata(&handle)?;
     // Clearing flags requires opening the directory, which may first need its permissions restored. Flags can make the
     // chmod fail, but root can open the directory regardless.
     if before.mode & 0o700 != 0o700 {
-        let _ = rustix::fs::chmod(&place, Mode::RWXU);
+        let _ = rustix::fs::chmod(&path, Mode::RWXU);
     }
     let reopened = open::reopen(handle.as_fd(), OFlags::DIRECTORY);
     let flags = |file| rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
-    let is_open = before.mode & 0o700 == 0o700 && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(CLOSED));
-    if is_open && before.is_still(was) {
+    let is_accessible = before.mode & 0o700 == 0o700 && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(WRITE_PROTECTION_FLAGS));
+    if is_accessible && before.is_still(recorded) {
         return Ok(());
     }
     let mut changed = false;
     if let Ok(file) = &reopened
-        && flags(file).intersects(CLOSED)
+        && flags(file).intersects(WRITE_PROTECTION_FLAGS)
     {
-        rustix::fs::ioctl_setflags(file, flags(file) - CLOSED)?;
+        rustix::fs::ioctl_setflags(file, flags(file) - WRITE_PROTECTION_FLAGS)?;
         changed = true;
     }
-    if let Some(was) = &was.attributes {
-        set_attributes(&place, was)?;
+    if let Some(recorded) = &recorded.attributes {
+        set_attributes(&path, recorded)?;
     }
-    let now = of(&handle)?;
-    if (now.owner, now.group) != (was.owner, was.group) {
-        rustix::fs::chown(&place, Some(Uid::from_raw(was.owner)), Some(Gid::from_raw(was.group)))?;
+    let current = read_metadata(&handle)?;
+    if (current.owner, current.group) != (recorded.owner, recorded.group) {
+        rustix::fs::chown(&path, Some(Uid::from_raw(recorded.owner)), Some(Gid::from_raw(recorded.group)))?;
     }
     // Set the mode last, because changing the owner or the ACLs also changes it.
-    if of(&handle)?.mode != was.mode {
-        rustix::fs::chmod(&place, Mode::from_raw_mode(was.mode))?;
+    if read_metadata(&handle)?.mode != recorded.mode {
+        rustix::fs::chmod(&path, Mode::from_raw_mode(recorded.mode))?;
     }
-    if let (Ok(file), Some(was)) = (&reopened, was.flags)
-        && flags(file).intersection(CHOSEN).bits() != was
+    if let (Ok(file), Some(recorded)) = (&reopened, recorded.flags)
+        && flags(file).intersection(USER_FLAGS).bits() != recorded
     {
-        match rustix::fs::ioctl_setflags(file, (flags(file) - CHOSEN) | IFlags::from_bits_retain(was)) {
+        match rustix::fs::ioctl_setflags(file, (flags(file) - USER_FLAGS) | IFlags::from_bits_retain(recorded)) {
             // Some flags can only be changed on an empty directory.
             Ok(()) | Err(Errno::NOTEMPTY) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    if changed || !before.is_still(was) {
+    if changed || !before.is_still(recorded) {
         evidence.note("set-right", shown());
     }
     Ok(())
 }
 
-const HANDLE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PATH_HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-fn enter(above: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
-    rustix::fs::openat(above, name, HANDLE, Mode::empty())
+fn open_child(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+    rustix::fs::openat(parent, name, PATH_HANDLE_FLAGS, Mode::empty())
 }
 
-fn of(handle: &OwnedFd) -> io::Result<FolderAttributes> {
+fn read_metadata(handle: &OwnedFd) -> io::Result<FolderAttributes> {
     let status = rustix::fs::fstat(handle)?;
     let flags = open::reopen(handle.as_fd(), OFlags::DIRECTORY).and_then(|file| rustix::fs::ioctl_getflags(&file));
     Ok(FolderAttributes {
         mode: status.st_mode & 0o7777,
         owner: status.st_uid,
         group: status.st_gid,
-        flags: flags.ok().map(|flags| flags.intersection(CHOSEN).bits()),
+        flags: flags.ok().map(|flags| flags.intersection(USER_FLAGS).bits()),
         attributes: attributes(&CString::new(open::proc_path(handle.as_fd()))?)?,
     })
 }
 
 /// Reads the extended attributes at a path. Returns `None` if they are unsupported or cannot be listed.
-fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
+fn attributes(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut names = Vec::new();
-    match rustix::fs::listxattr_query(place) {
+    match rustix::fs::listxattr_query(path) {
         Ok(0) => return Ok(Some(BTreeMap::new())),
-        Ok(_) => names.resize(ATTRIBUTE_BYTES, 0),
+        Ok(_) => names.resize(MAX_ATTRIBUTE_BYTES, 0),
         Err(Errno::OPNOTSUPP | Errno::ACCESS | Errno::PERM) => return Ok(None),
         Err(error) => return Err(error.into()),
     }
-    let length = rustix::fs::listxattr(place, &mut names[..])?;
+    let length = rustix::fs::listxattr(path, &mut names[..])?;
     let mut found = BTreeMap::new();
-    let mut value = vec![0; ATTRIBUTE_BYTES];
+    let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         // Names are stored as text, so a name that is not valid UTF-8 is converted lossily.
         let shown = String::from_utf8_lossy(name).into_owned();
-        if MEASURED.contains(&&*shown) {
+        if KERNEL_MANAGED_ATTRIBUTES.contains(&&*shown) {
             continue;
         }
-        match rustix::fs::getxattr(place, name, &mut value[..]) {
+        match rustix::fs::getxattr(path, name, &mut value[..]) {
             Ok(length) => drop(found.insert(shown, value[..length].to_vec())),
             // This user cannot read the attribute, and so cannot set it either.
             Err(Errno::NODATA | Errno::ACCESS | Errno::PERM | Errno::OPNOTSUPP) => {}
@@ -194,13 +194,13 @@ fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
 }
 
 /// Removes extended attributes that were not recorded, and resets those whose values changed.
-fn set_attributes(place: &CStr, was: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
-    let now = attributes(place)?.unwrap_or_default();
-    for name in now.keys().filter(|name| !was.contains_key(*name)) {
-        rustix::fs::removexattr(place, name.as_str())?;
+fn set_attributes(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
+    let current = attributes(path)?.unwrap_or_default();
+    for name in current.keys().filter(|name| !recorded.contains_key(*name)) {
+        rustix::fs::removexattr(path, name.as_str())?;
     }
-    for (name, value) in was.iter().filter(|(name, value)| now.get(*name) != Some(*value)) {
-        rustix::fs::setxattr(place, name.as_str(), value, XattrFlags::empty())?;
+    for (name, value) in recorded.iter().filter(|(name, value)| current.get(*name) != Some(*value)) {
+        rustix::fs::setxattr(path, name.as_str(), value, XattrFlags::empty())?;
     }
     Ok(())
 }

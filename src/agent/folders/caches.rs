@@ -35,7 +35,7 @@ use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
 /// The directories in HOME that are cached. Most tools use the first one, and others can be configured to.
-const IN_HOME: [&str; 8] = [
+const CACHED_HOME_DIRECTORIES: [&str; 8] = [
     SHARED,
     ".cargo/registry",
     ".cargo/git",
@@ -48,13 +48,13 @@ const IN_HOME: [&str; 8] = [
 /// The cached directory in HOME that many tools share, each with its own subdirectory.
 pub(crate) const SHARED: &str = ".cache";
 /// The name of the cache part that holds the working directory.
-const WORK: &str = "work";
+const WORK_PART: &str = "work";
 /// The file in a cache that holds its [`Record`].
-const RECORD: &str = "record.json";
+const RECORD_FILE: &str = "record.json";
 /// The file in a cache that holds its [`Measured`] sizes.
 pub(crate) const MEASURED: &str = "measured.json";
 /// A marker file in a leased cache. It means that a project was sent, so the working directory is cached too.
-const HAS_PROJECT: &str = "has-project";
+const PROJECT_MARKER: &str = "has-project";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH: &str = "trash";
 
@@ -95,17 +95,17 @@ pub(crate) fn store(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
 
-fn held(lease: &LeasePaths) -> PathBuf {
+fn leased_cache(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
-fn place_of(roots: &Roots, name: &str) -> PathBuf {
+fn stored_cache_path(roots: &Roots, name: &str) -> PathBuf {
     store(&roots.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
 /// Reads a cache's record. Returns `None` if it is missing or unreadable.
 pub(crate) fn record_of(cache: &Path) -> Option<Record> {
-    record::read(&cache.join(RECORD)).ok().flatten()
+    record::read(&cache.join(RECORD_FILE)).ok().flatten()
 }
 
 pub(crate) fn measured(cache: &Path) -> Measured {
@@ -127,78 +127,78 @@ pub(crate) fn take(
     uid: Option<u32>,
     (is_wanted, has_project): (bool, bool),
 ) -> io::Result<()> {
-    let (roots, held, boot_id) = (lease.roots(), held(lease), process::boot_id()?);
-    let kept = place_of(roots, name);
+    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache(lease), process::boot_id()?);
+    let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
-    if !held.try_exists()? {
-        let is_whole = |record: &Record| record.boot_id == boot_id || measured(&kept).epoch == record.epoch;
+    if !leased_cache.try_exists()? {
+        let is_intact = |record: &Record| record.boot_id == boot_id || measured(&kept).epoch == record.epoch;
         if is_wanted
-            && record_of(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_whole(&record))
+            && record_of(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_intact(&record))
         {
-            fs::rename(&kept, &held)?;
+            fs::rename(&kept, &leased_cache)?;
             // Sync the rename, so that a power cut cannot put a half-written cache back in the store.
             File::open(store(&roots.folder()))?.sync_all()?;
         } else {
             discard(&store(&roots.folder()), &kept)?;
-            DirBuilder::new().mode(0o700).create(&held)?;
+            DirBuilder::new().mode(0o700).create(&leased_cache)?;
         }
     }
     failpoint::hit("agent.cache.after_taken");
     let record = Record { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
-    record::write_unsynced(&held.join(RECORD), &record)?;
-    for path in IN_HOME.map(Path::new).into_iter().filter(|path| held.join(part_of(path)).exists()) {
+    record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
+    for path in CACHED_HOME_DIRECTORIES.map(Path::new).into_iter().filter(|path| leased_cache.join(part_name(path)).exists()) {
         fs::create_dir_all(lease.home().join(path.parent().unwrap_or(path)))?;
-        for above in path.ancestors().skip(1) {
-            sandbox::hand_over(&lease.home().join(above), uid)?;
+        for parent in path.ancestors().skip(1) {
+            sandbox::hand_over(&lease.home().join(parent), uid)?;
         }
-        fs::rename(held.join(part_of(path)), lease.home().join(path))?;
+        fs::rename(leased_cache.join(part_name(path)), lease.home().join(path))?;
         failpoint::hit("agent.cache.after_part_taken");
     }
     // A job without a project starts in an empty directory.
-    if has_project { missing_is_fine(fs::rename(held.join(WORK), lease.work())) } else { Ok(()) }
+    if has_project { ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.work())) } else { Ok(()) }
 }
 
 /// Records that a project was sent under this lease, so that its working directory is cached. Does nothing if the lease
 /// has no cache.
 pub(crate) fn note_project(lease: &LeasePaths) -> io::Result<()> {
-    missing_is_fine(record::private(&held(lease).join(HAS_PROJECT)).map(drop))
+    ignore_not_found(record::private(&leased_cache(lease).join(PROJECT_MARKER)).map(drop))
 }
 
 /// Moves a lease's cache back to the store and returns its name. Safe to retry after a failure or crash.
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
-    let (roots, held, boot_id) = (lease.roots(), held(lease), process::boot_id()?);
-    let record = record_of(&held).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
+    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache(lease), process::boot_id()?);
+    let record = record_of(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| are_possible(roots)) else { return Ok(None) };
-    let cache = open(rustix::fs::CWD, &held)?;
-    for path in IN_HOME.map(Path::new) {
+    let cache = open(rustix::fs::CWD, &leased_cache)?;
+    for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
-        let _ = move_folder(&lease.home(), path, &cache, &part_of(path));
+        let _ = move_into_cache(&lease.home(), path, &cache, &part_name(path));
         failpoint::hit("agent.cache.after_part_kept");
     }
-    if held.join(HAS_PROJECT).exists() && lease.work().exists() {
-        missing_is_fine(fs::rename(held.join(WORK), lease.folder().join("earlier-work")))?;
-        if let Ok(work) = move_folder(&lease.folder(), Path::new(WORK), &cache, WORK) {
+    if leased_cache.join(PROJECT_MARKER).exists() && lease.work().exists() {
+        ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.folder().join("earlier-work")))?;
+        if let Ok(work) = move_into_cache(&lease.folder(), Path::new(WORK_PART), &cache, WORK_PART) {
             // The outcome file applies only to the job that wrote it.
             let _ = rustix::fs::unlinkat(work, OUTCOME, AtFlags::empty());
         }
     }
-    missing_is_fine(fs::remove_file(held.join(HAS_PROJECT)))?;
+    ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_MARKER)))?;
     let record = Record { used: SystemTime::now(), ..record };
-    record::write(&held.join(RECORD), &record)?;
-    let (store, kept) = (store(&roots.folder()), place_of(roots, &record.name));
+    record::write(&leased_cache.join(RECORD_FILE), &record)?;
+    let (store, kept) = (store(&roots.folder()), stored_cache_path(roots, &record.name));
     DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
     discard(&store, &kept)?;
     failpoint::hit("agent.cache.before_kept");
-    fs::rename(&held, &kept)?;
+    fs::rename(&leased_cache, &kept)?;
     Ok(Some(record.name))
 }
 
 /// Discards all of a worker's caches, including those held by its leases.
 pub(crate) fn drop_all(roots: &Roots) -> io::Result<()> {
     for epoch in roots.epochs()? {
-        missing_is_fine(fs::remove_file(held(&roots.lease(epoch)).join(RECORD)))?;
+        ignore_not_found(fs::remove_file(leased_cache(&roots.lease(epoch)).join(RECORD_FILE)))?;
     }
     let store = store(&roots.folder());
     kept_in(&store).iter().try_for_each(|cache| discard(&store, cache))
@@ -216,34 +216,34 @@ pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(store.join(TRASH))?;
-    missing_is_fine(fs::rename(path, store.join(TRASH).join(uuid::Uuid::new_v4().simple().to_string())))
+    ignore_not_found(fs::rename(path, store.join(TRASH).join(uuid::Uuid::new_v4().simple().to_string())))
 }
 
 /// Returns the name under which a directory in HOME is stored in a cache.
-fn part_of(path: &Path) -> String {
+fn part_name(path: &Path) -> String {
     path.to_string_lossy().replace('/', "+")
 }
 
-fn missing_is_fine(done: io::Result<()>) -> io::Result<()> {
-    done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Opens a directory without following a symlink.
-pub(crate) fn open(above: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+pub(crate) fn open(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(rustix::fs::openat(above, name, flags, Mode::empty())?)
+    Ok(rustix::fs::openat(parent, name, flags, Mode::empty())?)
 }
 
 /// Moves the job's directory at `top/path` into a cache, and returns a handle to it.
-fn move_folder(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
+fn move_into_cache(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
     let mut names = path.iter();
     let name = names.next_back().ok_or(ErrorKind::InvalidInput)?;
-    let above = names.try_fold(open(rustix::fs::CWD, top)?, |above, name| open(above.as_fd(), name))?;
-    let found = rustix::fs::statat(&above, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let parent = names.try_fold(open(rustix::fs::CWD, top)?, |parent, name| open(parent.as_fd(), name))?;
+    let found = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
         return Err(ErrorKind::NotADirectory.into());
     }
-    rustix::fs::renameat(&above, name, cache, part)?;
+    rustix::fs::renameat(&parent, name, cache, part)?;
     // If the cleaning plan deletes files before it stops the job, a process may have swapped the directory since the
     // check.
     open(cache, part).inspect_err(|_| {

@@ -29,7 +29,7 @@ use crate::host::{Roots, reach};
 use crate::os::{mounts, record};
 
 /// The maximum number of symlinks to follow in one path, which matches the kernel's limit.
-const LINKS: u32 = 40;
+const MAX_SYMLINKS: u32 = 40;
 
 /// A map from each configured path to its real path.
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
@@ -39,59 +39,59 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
     if named.is_empty() {
         return Ok(Vec::new());
     }
-    let noted = record::read::<RealPaths>(&path(roots))?;
+    let recorded = record::read::<RealPaths>(&path(roots))?;
     // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
     // workers.
-    let jobs = LazyCell::new(|| -> io::Result<Vec<u32>> {
+    let job_users = LazyCell::new(|| -> io::Result<Vec<u32>> {
         let others = roots.host().others(roots.worker())?;
         Ok(others.iter().chain([roots]).filter_map(Roots::uid).collect())
     });
-    let is_a_jobs = |user: u32| match &*jobs {
-        Ok(jobs) => Ok(jobs.contains(&user)),
+    let is_job_user = |user: u32| match &*job_users {
+        Ok(job_users) => Ok(job_users.contains(&user)),
         Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
     };
-    let real = |folder: &PathBuf| -> io::Result<PathBuf> {
-        let was = match &noted {
-            Some(noted) => noted.get(folder).cloned(),
+    let real = |directory: &PathBuf| -> io::Result<PathBuf> {
+        let previous = match &recorded {
+            Some(recorded) => recorded.get(directory).cloned(),
             // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
-            None => (reach::is_noted(roots)? && was_given(roots, folder)?).then(|| folder.clone()),
+            None => (reach::is_noted(roots)? && was_given(roots, directory)?).then(|| directory.clone()),
         };
-        match was {
-            Some(was) if was == *folder => Ok(was),
-            Some(was) if follow(folder, is_a_jobs)? != was => Err(link_changed(folder, &was)),
-            Some(was) => Ok(was),
-            None => follow(folder, is_a_jobs),
+        match previous {
+            Some(previous) if previous == *directory => Ok(previous),
+            Some(previous) if resolve_links(directory, is_job_user)? != previous => Err(link_changed_error(directory, &previous)),
+            Some(previous) => Ok(previous),
+            None => resolve_links(directory, is_job_user),
         }
     };
     named.iter().map(real).collect()
 }
 
 /// Returns `true` if the worker's baseline shows that a job was given this extra directory.
-fn was_given(roots: &Roots, folder: &Path) -> io::Result<bool> {
+fn was_given(roots: &Roots, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
         #[serde(default)]
         covered: BTreeSet<String>,
     }
     let stored = record::read::<Baseline>(&roots.folder().join("baseline.json"))?;
-    Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(folder))))
+    Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(directory))))
 }
 
 /// Records the real paths of the extra directories before a job starts.
-pub(crate) fn note(roots: &Roots, named: &[String], folders: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn note(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
     if named.is_empty() {
         return Ok(());
     }
-    let ways: RealPaths = named.iter().map(|name| roots.further(name)).zip(folders.iter().cloned()).collect();
-    record::write_unsynced(&path(roots), &ways)
+    let real_paths: RealPaths = named.iter().map(|name| roots.further(name)).zip(directories.iter().cloned()).collect();
+    record::write_unsynced(&path(roots), &real_paths)
 }
 
 /// Accepts the current link targets after an operator has resumed the worker. Paths that had no links still may not
 /// gain any.
 pub(crate) fn accept(roots: &Roots) -> io::Result<()> {
-    let Some(mut ways) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
-    ways.retain(|name, real| name == real);
-    record::write_unsynced(&path(roots), &ways)
+    let Some(mut real_paths) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
+    real_paths.retain(|name, real| name == real);
+    record::write_unsynced(&path(roots), &real_paths)
 }
 
 /// Deletes the recorded real paths if the plan has emptied the directories.
@@ -111,19 +111,19 @@ fn path(roots: &Roots) -> PathBuf {
 
 /// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
 /// come last, because long evidence is truncated at the end.
-fn link_changed(folder: &Path, was: &Path) -> io::Error {
-    let (folder, was) = (folder.display(), was.display());
-    let words = format!("link changed during the job, put it back or resume the worker: {folder} led to {was}");
-    io::Error::new(io::ErrorKind::InvalidInput, words)
+fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
+    let (directory, previous) = (directory.display(), previous.display());
+    let message = format!("link changed during the job, put it back or resume the worker: {directory} led to {previous}");
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
 /// Resolves the symlinks in a path. Links owned by a job's user are not followed, so that cleaning steps find and
 /// remove them. Components that do not exist yet are kept as they are.
-fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
+fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
-    let (mut ahead, mut real, mut links) = (parts(named), PathBuf::from("/"), 0);
-    while let Some(part) = ahead.pop() {
+    let (mut remaining, mut real, mut links) = (reversed_components(named), PathBuf::from("/"), 0);
+    while let Some(part) = remaining.pop() {
         if part == ".." {
             real.pop();
             continue;
@@ -131,9 +131,9 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
         let next = real.join(part);
         let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
         match fs::symlink_metadata(&next) {
-            Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_a_jobs(found.uid())?) => {
+            Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_job_user(found.uid())?) => {
                 links += 1;
-                if links > LINKS {
+                if links > MAX_SYMLINKS {
                     return Err(refused(format!("too many symlinks in the path {}", named.display())));
                 }
                 if !is_ours(found.uid()) {
@@ -144,7 +144,7 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
                 if target.is_absolute() {
                     real = PathBuf::from("/");
                 }
-                ahead.extend(parts(&target));
+                remaining.extend(reversed_components(&target));
             }
             Ok(_) => real = next,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => real = next,
@@ -155,7 +155,7 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
 }
 
 /// Returns the components of a path in reverse order.
-fn parts(path: &Path) -> Vec<OsString> {
+fn reversed_components(path: &Path) -> Vec<OsString> {
     let part = |part: Component<'_>| match part {
         Component::Normal(_) | Component::ParentDir => Some(part.as_os_str().to_owned()),
         Component::RootDir | Component::CurDir | Component::Prefix(_) => None,
@@ -170,36 +170,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_followed_to_what_need_not_be_there() {
-        let place = tempfile::tempdir().unwrap();
-        let root = &fs::canonicalize(place.path()).unwrap();
+    fn resolves_links_even_if_the_target_is_missing() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = &fs::canonicalize(temp_dir.path()).unwrap();
         fs::create_dir_all(root.join("disk/ci")).unwrap();
         for (link, target) in [("srv", "./disk"), ("disk/up", "../srv/ci"), ("disk/round", "round")] {
             symlink(target, root.join(link)).unwrap();
         }
         symlink(root.join("disk"), root.join("whole")).unwrap();
-        let follow = |folder: &str| super::follow(&root.join(folder), |_| Ok(false));
-        for (folder, led) in [
+        let resolve_links = |directory: &str| super::resolve_links(&root.join(directory), |_| Ok(false));
+        for (directory, expected) in [
             ("disk/ci", "disk/ci"),
             ("srv/ci", "disk/ci"),
             ("whole/new/x", "disk/new/x"),
             ("srv/up/x", "disk/ci/x"),
             ("none/x", "none/x"),
         ] {
-            assert_eq!(follow(folder).unwrap(), root.join(led), "{folder}");
+            assert_eq!(resolve_links(directory).unwrap(), root.join(expected), "{directory}");
         }
-        assert!(follow("srv/round").unwrap_err().to_string().contains("too many links"));
+        assert!(resolve_links("srv/round").unwrap_err().to_string().contains("too many links"));
     }
 
     #[test]
-    fn a_link_of_somebody_elses_is_not_followed() {
-        let place = tempfile::tempdir().unwrap();
-        let link = fs::canonicalize(place.path()).unwrap().join("link");
+    fn does_not_follow_links_owned_by_other_users() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let link = fs::canonicalize(temp_dir.path()).unwrap().join("link");
         symlink("/", &link).unwrap();
         if std::os::unix::fs::lchown(&link, Some(4711), None).is_err() {
             return crate::host::trial::skip("no right to give a link away");
         }
-        assert!(follow(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
-        assert_eq!(follow(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");
+        assert!(resolve_links(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
+        assert_eq!(resolve_links(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");
     }
 }

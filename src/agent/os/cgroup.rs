@@ -27,11 +27,11 @@ use crate::os::process::Pid;
 use crate::os::{kernel, mounts};
 
 /// The child cgroups that a supervisor creates in its lease's cgroup.
-const MADE: [&str; 2] = ["self", "job"];
+const SUPERVISOR_SUBGROUPS: [&str; 2] = ["self", "job"];
 
 mod limits {
     /// The maximum number of descendant cgroups to list. A job that creates more is still killed as a whole.
-    pub(super) const GROUPS: usize = 4096;
+    pub(super) const MAX_LISTED_GROUPS: usize = 4096;
     /// The maximum number of list-and-kill rounds on kernels without `cgroup.kill`. The first rounds may finish before
     /// every process is frozen.
     pub(super) const KILL_ROUNDS: u32 = 50;
@@ -47,16 +47,16 @@ pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     for point in points {
         if let Some(own) = &own {
             let own = point.join(own);
-            candidates.push(unit_around(&own).unwrap_or(own));
+            candidates.push(enclosing_unit(&own).unwrap_or(own));
         }
         candidates.push(point);
     }
-    candidates.into_iter().find(|base| can_make_groups(base))
+    candidates.into_iter().find(|base| can_create_groups(base))
 }
 
 /// Returns the systemd unit's cgroup if systemd put this process in a subgroup of it (`DelegateSubgroup`). systemd
 /// marks delegated cgroups with an extended attribute.
-fn unit_around(own: &Path) -> Option<PathBuf> {
+fn enclosing_unit(own: &Path) -> Option<PathBuf> {
     let is_delegated = |group: &Path| {
         let mut value = [0; 1];
         rustix::fs::getxattr(group, "user.delegate", &mut value).is_ok_and(|length| value[..length] == *b"1")
@@ -74,18 +74,18 @@ pub(crate) fn account_memory_in(group: &Path) {
 
 /// Tries to enable memory accounting for the cgroups that will be created in `groups`.
 pub(crate) fn account_memory_below(groups: &Path) {
-    hand_down_below(groups, "+memory");
+    enable_controller_below(groups, "+memory");
 }
 
 /// Enables a controller (`+name`) for the children of a lease's `group`, if the host has that controller.
 pub(crate) fn hand_down(group: &Path, controller: &str) {
-    group.parent().into_iter().for_each(|groups| hand_down_below(groups, controller));
+    group.parent().into_iter().for_each(|groups| enable_controller_below(groups, controller));
     let _ = fs::write(group.join("cgroup.subtree_control"), controller);
 }
 
 /// Enables a controller for the cgroups created in `groups`, first enabling it on the enclosing systemd unit if needed.
 /// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
-fn hand_down_below(groups: &Path, controller: &str) {
+fn enable_controller_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_group()?;
         let around = own.parent().filter(|around| !around.as_os_str().is_empty())?;
@@ -104,24 +104,24 @@ pub(crate) fn limits_memory(groups: &Path) -> bool {
 
 /// Returns `true` if cgroups in `base` support `cgroup.kill`.
 pub fn has_kill(base: &Path) -> bool {
-    with_trial(base, |trial| trial.join("cgroup.kill").exists())
+    with_probe_group(base, |probe| probe.join("cgroup.kill").exists())
 }
 
-fn can_make_groups(base: &Path) -> bool {
+fn can_create_groups(base: &Path) -> bool {
     // Moving a process requires write access to the common ancestor of its old and new cgroups.
     let entry = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
-    entry && with_trial(base, |trial| trial.join("cgroup.events").exists())
+    entry && with_probe_group(base, |probe| probe.join("cgroup.events").exists())
 }
 
-fn with_trial(base: &Path, look: impl FnOnce(&Path) -> bool) -> bool {
+fn with_probe_group(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {
     static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     let count = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    let trial = base.join(format!("remuda-trial-{}-{count}", std::process::id()));
-    if fs::create_dir(&trial).is_err() {
+    let probe = base.join(format!("remuda-trial-{}-{count}", std::process::id()));
+    if fs::create_dir(&probe).is_err() {
         return false;
     }
-    let found = look(&trial);
-    fs::remove_dir(&trial).is_ok() && found
+    let found = check(&probe);
+    fs::remove_dir(&probe).is_ok() && found
 }
 
 /// Returns this process's v2 cgroup, relative to the mount point.
@@ -187,7 +187,7 @@ impl Cgroup {
     /// Lists the processes in the cgroup and its descendants.
     pub fn processes(&self) -> io::Result<Vec<Pid>> {
         let mut found = Vec::new();
-        for group in self.with_groups_below()? {
+        for group in self.subtree()? {
             match kernel::text(group.join("cgroup.procs")) {
                 Ok(text) => found.extend(pids(&text)),
                 Err(error) if is_gone(&error) => {}
@@ -199,8 +199,8 @@ impl Cgroup {
     }
 
     /// Kills every process in the cgroup and its descendants. Set `has_kill_file` if the kernel supports `cgroup.kill`.
-    pub fn kill(&self, at_once: bool) -> io::Result<()> {
-        if at_once {
+    pub fn kill(&self, has_kill_file: bool) -> io::Result<()> {
+        if has_kill_file {
             self.thaw()?;
             match fs::write(self.path.join("cgroup.kill"), "1") {
                 // Threaded cgroups do not support `cgroup.kill`, so fall back to killing each process.
@@ -233,7 +233,7 @@ impl Cgroup {
 
     /// Unfreezes the cgroup and its descendants, so that their processes can handle signals.
     pub fn thaw(&self) -> io::Result<()> {
-        for group in self.with_groups_below()? {
+        for group in self.subtree()? {
             ignore_gone(fs::write(group.join("cgroup.freeze"), "0"))?;
         }
         Ok(())
@@ -243,69 +243,69 @@ impl Cgroup {
     /// empty ones and fails with `EBUSY`.
     pub fn remove(&self) -> io::Result<()> {
         // Usually these are the only children, which avoids listing the directory.
-        for name in MADE {
+        for name in SUPERVISOR_SUBGROUPS {
             let _ = fs::remove_dir(self.path.join(name));
         }
         match fs::remove_dir(&self.path) {
-            Err(error) if !is_gone(&error) => self.remove_with_groups_below(),
+            Err(error) if !is_gone(&error) => self.remove_subtree(),
             _ => Ok(()),
         }
     }
 
-    fn remove_with_groups_below(&self) -> io::Result<()> {
+    fn remove_subtree(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let open = |above: &OwnedFd, name: &CStr| rustix::fs::openat(above, name, flags, Mode::empty());
-        let mut here = match rustix::fs::open(&self.path, flags, Mode::empty()) {
-            Ok(folder) => folder,
+        let mut current = match rustix::fs::open(&self.path, flags, Mode::empty()) {
+            Ok(directory) => directory,
             Err(error) => return ignore_gone(Err(error.into())),
         };
         // The path to the current cgroup, with each level's busy children. Walk by descriptor and keep only the
         // innermost one open, because deeply nested paths would exceed the kernel's length limit.
-        let mut way: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
-        let mut refused = None;
-        while let Some((name, busy)) = way.last() {
-            if let Some(inner) = group_in(&here, busy)? {
-                match open(&here, &inner) {
-                    Ok(folder) => {
-                        here = folder;
-                        way.push((inner, HashSet::new()));
+        let mut stack: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
+        let mut last_error = None;
+        while let Some((name, busy)) = stack.last() {
+            if let Some(inner) = next_child_group(&current, busy)? {
+                match open(&current, &inner) {
+                    Ok(directory) => {
+                        current = directory;
+                        stack.push((inner, HashSet::new()));
                     }
                     Err(Errno::NOENT | Errno::NODEV) => {}
                     Err(error) => return Err(error.into()),
                 }
                 continue;
             }
-            if way.len() == 1 {
+            if stack.len() == 1 {
                 break;
             }
             let name = name.clone();
-            way.pop();
-            here = open(&here, c"..")?;
-            match rustix::fs::unlinkat(&here, &name, AtFlags::REMOVEDIR) {
+            stack.pop();
+            current = open(&current, c"..")?;
+            match rustix::fs::unlinkat(&current, &name, AtFlags::REMOVEDIR) {
                 Ok(()) | Err(Errno::NOENT | Errno::NODEV) => {}
                 Err(error) => {
-                    refused = Some(error);
-                    let (_, busy) = way.last_mut().expect("the first is never popped");
+                    last_error = Some(error);
+                    let (_, busy) = stack.last_mut().expect("the first is never popped");
                     busy.insert(name);
                 }
             }
         }
-        drop(here);
-        match refused {
+        drop(current);
+        match last_error {
             None => ignore_gone(fs::remove_dir(&self.path)),
             Some(error) => Err(error.into()),
         }
     }
 
     /// Lists the cgroup and its descendants, parents first. Returns an empty list if the cgroup does not exist.
-    fn with_groups_below(&self) -> io::Result<Vec<PathBuf>> {
+    fn subtree(&self) -> io::Result<Vec<PathBuf>> {
         let mut groups = Vec::new();
         if !self.exists() {
             return Ok(groups);
         }
         groups.push(self.path.clone());
         let mut next = 0;
-        while next < groups.len() && groups.len() < limits::GROUPS {
+        while next < groups.len() && groups.len() < limits::MAX_LISTED_GROUPS {
             let entries = match fs::read_dir(&groups[next]) {
                 Ok(entries) => entries,
                 Err(error) if is_gone(&error) => {
@@ -355,8 +355,8 @@ fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
 }
 
 /// Returns the name of any child cgroup that is not in `busy`.
-fn group_in(folder: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CString>> {
-    for entry in rustix::fs::Dir::read_from(folder)? {
+fn next_child_group(directory: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CString>> {
+    for entry in rustix::fs::Dir::read_from(directory)? {
         let entry = match entry {
             Ok(entry) => entry,
             Err(Errno::NODEV | Errno::NOENT) => return Ok(None),
@@ -378,8 +378,8 @@ pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
         Err(error) if is_gone(&error) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let folders = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    let directories = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
 /// Returns `true` if the error means that the cgroup was removed: ENOENT before the file lookup, or ENODEV after it.
@@ -399,9 +399,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_that_is_not_there_is_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        let group = Cgroup::at(folder.path().join("none"));
+    fn missing_cgroup_counts_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let group = Cgroup::at(directory.path().join("none"));
         assert!(!group.populated().unwrap());
         assert!(group.processes().unwrap().is_empty());
         group.kill(true).unwrap();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_made_listed_and_removed() {
+    fn creates_lists_and_removes_cgroups() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -418,13 +418,13 @@ mod tests {
         let group = Cgroup::at(base.join(format!("remuda-test-{}", std::process::id())));
         group.child("a").child("b").create().unwrap();
         assert!(!group.populated().unwrap());
-        assert_eq!(group.with_groups_below().unwrap().len(), 3);
+        assert_eq!(group.subtree().unwrap().len(), 3);
         group.remove().unwrap();
         assert!(!group.exists());
     }
 
     #[test]
-    fn more_groups_than_are_listed_and_deeper_than_any_path_are_removed() {
+    fn removes_very_wide_and_very_deep_cgroup_trees() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -433,25 +433,25 @@ mod tests {
         let group = Cgroup::at(base.join(format!("remuda-deep-{}", std::process::id())));
         group.create().unwrap();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut here = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
+        let mut current = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
         // Create more cgroups than one listing returns.
-        for number in 0..limits::GROUPS + 10 {
-            rustix::fs::mkdirat(&here, format!("beside-{number}"), Mode::RWXU).unwrap();
+        for number in 0..limits::MAX_LISTED_GROUPS + 10 {
+            rustix::fs::mkdirat(&current, format!("beside-{number}"), Mode::RWXU).unwrap();
         }
         // The full path is ten times the length limit. Long names keep the depth low, because each level slows the
         // kernel down.
         let name = "d".repeat(200);
         for _ in 0..200 {
-            rustix::fs::mkdirat(&here, &name, Mode::RWXU).unwrap();
-            here = rustix::fs::openat(&here, &name, flags, Mode::empty()).unwrap();
+            rustix::fs::mkdirat(&current, &name, Mode::RWXU).unwrap();
+            current = rustix::fs::openat(&current, &name, flags, Mode::empty()).unwrap();
         }
-        drop(here);
+        drop(current);
         group.remove().unwrap();
         assert!(!group.exists());
     }
 
     #[test]
-    fn jobs_are_beside_the_group_that_a_unit_has_for_its_process() {
+    fn finds_the_unit_of_a_delegated_subgroup() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -460,14 +460,14 @@ mod tests {
         let unit = Cgroup::at(base.join(format!("remuda-unit-{}", std::process::id())));
         let agent = unit.child("agent");
         agent.create().unwrap();
-        assert_eq!(unit_around(agent.path()), None);
+        assert_eq!(enclosing_unit(agent.path()), None);
         let delegate = |group: &Cgroup| {
             rustix::fs::setxattr(group.path(), "user.delegate", b"1", rustix::fs::XattrFlags::empty()).is_ok()
         };
         if delegate(&unit) {
-            assert_eq!(unit_around(agent.path()).as_deref(), Some(unit.path()));
+            assert_eq!(enclosing_unit(agent.path()).as_deref(), Some(unit.path()));
             assert!(delegate(&agent));
-            assert_eq!(unit_around(agent.path()), None, "it has all of its own group");
+            assert_eq!(enclosing_unit(agent.path()), None, "it has all of its own group");
         }
         unit.remove().unwrap();
     }

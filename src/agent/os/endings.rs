@@ -18,14 +18,14 @@ use crate::os::process;
 use crate::os::process::Id;
 
 /// Waits up to `timeout` for all of these processes to exit. Returns `true` if they did.
-pub(crate) fn wait(ids: &[Id], within: Duration) -> io::Result<bool> {
-    wait_through(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, within)
+pub(crate) fn wait(ids: &[Id], timeout: Duration) -> io::Result<bool> {
+    wait_with_opener(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, timeout)
 }
 
 /// Like [`wait`], but gets each pidfd from `open`.
-fn wait_through(open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>, ids: &[Id], within: Duration) -> io::Result<bool> {
-    let until = Instant::now() + within;
-    let left = || until.saturating_duration_since(Instant::now());
+fn wait_with_opener(open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>, ids: &[Id], timeout: Duration) -> io::Result<bool> {
+    let deadline = Instant::now() + timeout;
+    let remaining = || deadline.saturating_duration_since(Instant::now());
     for id in ids {
         let Some(pid) = Pid::from_raw(id.pid) else { continue };
         let handle = match open(pid) {
@@ -35,14 +35,14 @@ fn wait_through(open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>, ids: &[Id], w
             Ok(_) | Err(Errno::SRCH | Errno::INVAL) => continue,
             // Temporarily out of file descriptors. Sleep instead, and let the caller poll again.
             Err(Errno::MFILE | Errno::NFILE) => {
-                std::thread::sleep(left());
+                std::thread::sleep(remaining());
                 return Ok(false);
             }
             Err(error) => return Err(error.into()),
         };
         loop {
-            let left = Timespec::try_from(left()).map_err(io::Error::other)?;
-            match rustix::event::poll(&mut [PollFd::new(&handle, PollFlags::IN)], Some(&left)) {
+            let remaining = Timespec::try_from(remaining()).map_err(io::Error::other)?;
+            match rustix::event::poll(&mut [PollFd::new(&handle, PollFlags::IN)], Some(&remaining)) {
                 Ok(0) => return Ok(false),
                 Ok(_) => break,
                 Err(Errno::INTR) => {}
@@ -61,28 +61,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_heard_of_and_nobody_else_is_waited_for() {
+    fn detects_exits_and_ignores_reused_pids() {
         let mut children = ["60", "60"].map(|time| Command::new("sleep").arg(time).spawn().unwrap());
         let ids = children.each_ref().map(|child| process::read(child.id().try_into().unwrap()).unwrap().unwrap().id);
-        let moment = Duration::from_millis(5);
+        let short_timeout = Duration::from_millis(5);
         let opened = Cell::new(0);
         let counted = |pid| {
             opened.set(opened.get() + 1);
             rustix::process::pidfd_open(pid, PidfdFlags::empty())
         };
-        assert!(!wait_through(counted, &ids, moment).unwrap());
+        assert!(!wait_with_opener(counted, &ids, short_timeout).unwrap());
         assert_eq!(opened.get(), 1, "one after the other");
-        assert!(!wait_through(|_| Err(Errno::MFILE), &ids, moment).unwrap(), "no descriptor is left");
+        assert!(!wait_with_opener(|_| Err(Errno::MFILE), &ids, short_timeout).unwrap(), "no descriptor is left");
         let others = ids.map(|id| Id { start: id.start + 1, ..id });
-        assert!(wait(&others, moment).unwrap(), "these pids are of others now");
+        assert!(wait(&others, short_timeout).unwrap(), "these pids are of others now");
         children[0].kill().unwrap();
-        assert!(!wait(&ids, moment).unwrap(), "one is left");
+        assert!(!wait(&ids, short_timeout).unwrap(), "one is left");
         children[1].kill().unwrap();
         // The process counts as exited even though it has not been reaped.
         assert!(wait(&ids, Duration::from_secs(30)).unwrap());
         for child in &mut children {
             child.wait().unwrap();
         }
-        assert!(wait(&ids, moment).unwrap());
+        assert!(wait(&ids, short_timeout).unwrap());
     }
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 /// The delay between attempts to take a lock.
-const LOOK: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The kind of file lock to take.
 #[derive(Debug, Clone, Copy)]
@@ -20,8 +20,8 @@ pub(crate) enum Lock {
 }
 
 /// Locks a file until it is closed. Fails with `WouldBlock` if a conflicting lock is still held after `timeout`.
-pub(crate) fn lock(file: &File, lock: Lock, within: Duration) -> io::Result<()> {
-    let until = Instant::now() + within;
+pub(crate) fn lock(file: &File, lock: Lock, timeout: Duration) -> io::Result<()> {
+    let deadline = Instant::now() + timeout;
     loop {
         let locked = match lock {
             Lock::Exclusive => file.try_lock(),
@@ -29,7 +29,7 @@ pub(crate) fn lock(file: &File, lock: Lock, within: Duration) -> io::Result<()> 
         };
         match locked {
             Ok(()) => return Ok(()),
-            Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(LOOK),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, "another process has locked the file"));
             }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_that_another_has_is_waited_for_until_the_deadline() {
+    fn waits_for_a_contended_lock_until_the_timeout() {
         let path = tempfile::NamedTempFile::new().unwrap();
         let open = || File::open(path.path()).unwrap();
         let (first, second, third) = (open(), open(), open());

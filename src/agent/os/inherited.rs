@@ -17,12 +17,12 @@ use rustix::io::{Errno, FdFlags};
 use rustix::process::{Resource, Rlimit};
 
 /// The first file descriptor after the standard streams, which are set separately for each child.
-const FIRST_FREE: RawFd = 3;
+const FIRST_NON_STDIO_FD: RawFd = 3;
 /// The kernel's default timer slack: how many nanoseconds late it may wake a process.
 const TIMER_SLACK: Option<NonZeroU64> = NonZeroU64::new(50_000);
 /// The cap on the soft limit for open files, which matches systemd's default hard limit. Container engines allow a
 /// billion, which makes programs that close every possible descriptor, such as `fakeroot`, take minutes.
-const OPEN_FILES: u64 = 512 << 10;
+const MAX_OPEN_FILES: u64 = 512 << 10;
 /// The `ioprio_set` selector for a single process or thread.
 const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 
@@ -35,7 +35,7 @@ const IOPRIO_WHO_PROCESS: libc::c_int = 1;
 pub fn keep_open_files() -> io::Result<()> {
     for entry in fs::read_dir("/proc/self/fd")? {
         let number = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
-        let Some(number) = number.filter(|number| *number >= FIRST_FREE) else { continue };
+        let Some(number) = number.filter(|number| *number >= FIRST_NON_STDIO_FD) else { continue };
         // SAFETY: The descriptor was just listed as open, and this does not close it. If it has been closed since, the
         // call fails. If its number was reused, the new file is not meant for children either.
         let file = unsafe { BorrowedFd::borrow_raw(number) };
@@ -60,11 +60,11 @@ pub(crate) fn begin_anew() {
     let _ = rustix::thread::set_current_timer_slack(TIMER_SLACK);
     let _ = fs::write("/proc/self/oom_score_adj", "0");
     let files = rustix::process::getrlimit(Resource::Nofile);
-    if files.current.is_none_or(|most| most > OPEN_FILES) {
-        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: Some(OPEN_FILES), ..files });
+    if files.current.is_none_or(|limit| limit > MAX_OPEN_FILES) {
+        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: Some(MAX_OPEN_FILES), ..files });
     }
-    let none = Rlimit { current: None, maximum: None };
-    if rustix::process::setrlimit(Resource::Cpu, none).is_err() {
+    let unlimited = Rlimit { current: None, maximum: None };
+    if rustix::process::setrlimit(Resource::Cpu, unlimited).is_err() {
         let maximum = rustix::process::getrlimit(Resource::Cpu).maximum;
         let _ = rustix::process::setrlimit(Resource::Cpu, Rlimit { current: maximum, maximum });
     }

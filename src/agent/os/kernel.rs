@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::Path;
 
 /// The initial buffer size, which fits most files. The buffer grows for longer ones.
-const ROOM: usize = 4096;
+const INITIAL_BUFFER_BYTES: usize = 4096;
 
 /// Reads a whole file.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
@@ -17,18 +17,18 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 }
 
 /// Reads at most `max_bytes` of a file. Use this for files whose length a job controls.
-pub(crate) fn read_up_to(path: impl AsRef<Path>, most: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(ROOM);
+pub(crate) fn read_up_to(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     // `take` also stops the standard library from querying the file's size.
-    File::open(path)?.take(most).read_to_end(&mut bytes)?;
+    File::open(path)?.take(max_bytes).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Reads a file that the kernel generates in one piece, using a single `read` call. Truncates the contents to the size
 /// of `buffer`.
-pub(crate) fn read_once(path: impl AsRef<Path>, room: &mut [u8]) -> io::Result<&[u8]> {
-    let length = File::open(path)?.read(room)?;
-    Ok(&room[..length])
+pub(crate) fn read_once(path: impl AsRef<Path>, buffer: &mut [u8]) -> io::Result<&[u8]> {
+    let length = File::open(path)?.read(buffer)?;
+    Ok(&buffer[..length])
 }
 
 /// Reads a whole file as text, replacing invalid UTF-8. Such bytes only occur in user-chosen names, which callers never
@@ -42,15 +42,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_whole() {
+    fn reads_whole_files_and_prefixes() {
         assert_eq!(read("/proc/self/cmdline").unwrap(), std::fs::read("/proc/self/cmdline").unwrap());
         let long = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&long, "x".repeat(3 * ROOM)).unwrap();
-        assert_eq!(text(&long).unwrap().len(), 3 * ROOM);
+        std::fs::write(&long, "x".repeat(3 * INITIAL_BUFFER_BYTES)).unwrap();
+        assert_eq!(text(&long).unwrap().len(), 3 * INITIAL_BUFFER_BYTES);
         assert_eq!(read_up_to(&long, 7).unwrap(), b"xxxxxxx");
-        let mut room = [0; ROOM];
-        assert_eq!(read_once("/proc/self/cmdline", &mut room).unwrap(), std::fs::read("/proc/self/cmdline").unwrap());
-        assert_eq!(read_once(&long, &mut room[..7]).unwrap(), b"xxxxxxx");
+        let mut buffer = [0; INITIAL_BUFFER_BYTES];
+        assert_eq!(read_once("/proc/self/cmdline", &mut buffer).unwrap(), std::fs::read("/proc/self/cmdline").unwrap());
+        assert_eq!(read_once(&long, &mut buffer[..7]).unwrap(), b"xxxxxxx");
         assert_eq!(read("/proc/0").unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

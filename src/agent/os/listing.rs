@@ -19,21 +19,21 @@ use crate::os::process::{Id, Pid, Process};
 mod limits {
     /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
     /// needs only a few.
-    pub(super) const LISTINGS: u32 = 24;
+    pub(super) const MAX_PASSES: u32 = 24;
 }
 
 /// The cached facts about a process that never change.
 #[derive(Debug, Clone, Copy)]
 struct KnownProcess {
     /// The inode number of the process's directory in /proc.
-    folder: u64,
+    inode: u64,
     id: Id,
     /// Whether the process is a kernel thread.
     kernel: bool,
 }
 
 /// The processes seen in recent scans, by pid.
-static KNOWN: Mutex<BTreeMap<Pid, KnownProcess>> = Mutex::new(BTreeMap::new());
+static KNOWN_PROCESSES: Mutex<BTreeMap<Pid, KnownProcess>> = Mutex::new(BTreeMap::new());
 
 /// The processes on the host, excluding kernel threads.
 #[derive(Debug, Default)]
@@ -55,15 +55,15 @@ pub(super) fn all() -> io::Result<Listing> {
 pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
-    for _ in 0..limits::LISTINGS {
-        let mut fresh = false;
+    for _ in 0..limits::MAX_PASSES {
+        let mut found_new = false;
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<Pid>().ok()) else { continue };
             if !seen.insert(pid) {
                 continue;
             }
-            fresh = true;
+            found_new = true;
             let known = known(pid, entry.ino());
             if let Some(known) = known.filter(|known| known.kernel || known.id.start < time) {
                 found.older.extend((!known.kernel).then_some(known.id));
@@ -71,25 +71,25 @@ pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
             }
             let Some(process) = process::read(pid)? else { continue };
             let (id, kernel) = (process.id, process.kernel);
-            KNOWN.lock().insert(pid, KnownProcess { folder: entry.ino(), id, kernel });
+            KNOWN_PROCESSES.lock().insert(pid, KnownProcess { inode: entry.ino(), id, kernel });
             if kernel {
                 continue;
             }
             if id.start < time { found.older.push(id) } else { found.processes.push(process) }
         }
-        found.settled = !fresh;
+        found.settled = !found_new;
         if found.settled {
             break;
         }
     }
-    KNOWN.lock().retain(|pid, _| seen.contains(pid));
+    KNOWN_PROCESSES.lock().retain(|pid, _| seen.contains(pid));
     Ok(found)
 }
 
 /// Returns the cached entry for a process if its inode number still matches. The kernel reports inode 1 when it cannot
 /// assign a number.
-fn known(pid: Pid, folder: u64) -> Option<KnownProcess> {
-    KNOWN.lock().get(&pid).copied().filter(|known| known.folder == folder && folder > 1)
+fn known(pid: Pid, inode: u64) -> Option<KnownProcess> {
+    KNOWN_PROCESSES.lock().get(&pid).copied().filter(|known| known.inode == inode && inode > 1)
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_began_before_is_named_and_who_came_since_is_read() {
+    fn returns_ids_for_old_processes_and_details_for_new_ones() {
         let own = process::own().unwrap();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
@@ -120,16 +120,16 @@ mod tests {
     }
 
     #[test]
-    fn no_two_processes_have_a_folder_with_the_same_number() {
+    fn proc_inode_numbers_are_not_reused() {
         let mut numbers = HashSet::new();
         for _ in 0..20 {
             let mut child = Command::new("sleep").arg("60").spawn().unwrap();
             let name = child.id().to_string();
             let mut entries = fs::read_dir("/proc").unwrap().map(Result::unwrap);
-            let folder = entries.find(|entry| entry.file_name() == name.as_str()).unwrap().ino();
+            let inode = entries.find(|entry| entry.file_name() == name.as_str()).unwrap().ino();
             child.kill().unwrap();
             child.wait().unwrap();
-            assert!(folder > 1 && numbers.insert(folder), "{folder} was another one's");
+            assert!(inode > 1 && numbers.insert(inode), "{inode} was another one's");
         }
     }
 }
