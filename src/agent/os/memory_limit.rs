@@ -1,13 +1,13 @@
-//! The limit of a job's memory, by the memory controller of cgroup v2, or of v1 where the host still has it there.
+//! Limits a job's memory with the cgroup v2 memory controller, or with v1 on hosts that still have the controller
+//! there.
 //!
 //! ```text
 //!   v2   <lease's group>/job/memory.max
-//!   v1   <mount>/<agent's group>/remuda-<instance>/<pool.worker>/memory.limit_in_bytes      stays from job to job
+//!   v1   <mount>/<agent's group>/remuda-<instance>/<pool.worker>/memory.limit_in_bytes      reused across jobs
 //! ```
 //!
-//! Swap counts too: else a job above its limit slows the host down in place of ending.
-//!
-//! Never here: counting who was killed, see `host::oom`.
+//! Swap counts toward the limit. Otherwise a job over its limit would slow the host down instead of being killed. OOM
+//! kills are counted in `host::oom`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -17,28 +17,29 @@ use serde::{Deserialize, Serialize};
 use super::cgroup::Cgroup;
 use super::{kernel, mounts};
 
-/// A limit, and where it is set.
+/// A job's memory limit and the cgroup in which to set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemoryLimit {
     pub(crate) bytes: u64,
-    /// The worker's group of v1; none with v2.
+    /// The worker's cgroup in the v1 memory hierarchy, or `None` when using v2.
     pub(crate) v1: Option<PathBuf>,
 }
 
 impl MemoryLimit {
-    /// Sets it for what is started in the group `job`. With v1 this process comes under it too, and so its children.
+    /// Applies the limit to processes started in the `job` cgroup. With v1, this process joins the limited cgroup and
+    /// its children inherit it.
     pub(crate) fn set(&self, job: Option<&Cgroup>) -> io::Result<()> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
             let job = job.ok_or_else(|| named(io::Error::other("the job has no cgroup")))?.path();
             fs::write(job.join("memory.max"), bytes).map_err(named)?;
-            // Absent without swap.
+            // This file does not exist on hosts without swap.
             let _ = fs::write(job.join("memory.swap.max"), "0");
             return Ok(());
         };
         fs::create_dir_all(group).map_err(named)?;
-        // That of memory and swap together is never below the other.
+        // The memory-plus-swap limit may never be below the memory limit, so lift it first.
         let with_swap = |bytes: &str| drop(fs::write(group.join("memory.memsw.limit_in_bytes"), bytes));
         with_swap("-1");
         fs::write(group.join("memory.limit_in_bytes"), &bytes).map_err(named)?;
@@ -47,7 +48,7 @@ impl MemoryLimit {
     }
 }
 
-/// This process's group of the memory controller, where that is one of v1.
+/// Returns this process's cgroup in the v1 memory hierarchy, or `None` if the host has no such hierarchy.
 pub(crate) fn own_v1_group() -> Option<PathBuf> {
     let groups = kernel::text("/proc/self/cgroup").ok()?;
     let own = Path::new(groups.lines().find_map(|line| line.split_once(":memory:"))?.1);

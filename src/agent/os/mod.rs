@@ -1,6 +1,6 @@
-//! The host as its kernel shows it: processes, control groups, mounts and files, with nothing in it of workers or leases.
+//! Low-level access to the Linux kernel: processes, cgroups, mounts and files.
 //!
-//! Never here: what belongs to a worker; see `host`.
+//! This layer knows nothing about workers or leases, which belong in `host`.
 
 pub mod cgroup;
 pub(crate) mod code_pages;

@@ -1,12 +1,11 @@
-//! The mounts this process sees, from /proc/self/mountinfo, as bytes.
+//! Reads the mounts that this process sees from /proc/self/mountinfo.
 //!
-//! They are read each time they are asked for. The kernel reports mounts and unmounts, but not when a folder with a mount
-//! in it gets another name.
+//! The list is never cached. The kernel sends notifications for mounts and unmounts, but not when a directory that
+//! contains a mount is renamed.
 //!
-//! Invariants
-//! * Mount points come out unescaped, also those that are not UTF-8.
+//! # Invariants
 //!
-//! Never here: mounting and unmounting.
+//! * Mount points are returned unescaped, including those that are not UTF-8.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,37 +17,37 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, StatxAttributes, StatxFlags};
 
 use crate::os::kernel;
 
-/// One mount.
+/// An entry of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// Where it is mounted.
+    /// The mount point.
     pub point: PathBuf,
     /// The filesystem's type.
     pub kind: Vec<u8>,
-    /// The filesystem itself, as the numbers of its device.
+    /// The filesystem's device number, as `major:minor`.
     pub device: Vec<u8>,
-    /// The folder of the filesystem that is shown there.
+    /// The directory within the filesystem that appears at the mount point.
     pub root: PathBuf,
 }
 
-/// All mounts, in the order in which they were made.
+/// Returns all mounts, oldest first.
 pub fn read() -> io::Result<Vec<Mount>> {
     let bytes = kernel::read("/proc/self/mountinfo")?;
     Ok(bytes.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
-/// The mounts strictly below one of `roots`, the latest first, which is the order to unmount them in.
+/// Returns the mounts strictly below any of `roots`, newest first, which is the order in which to unmount them.
 pub fn below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
     of(roots, is_below)
 }
 
-/// The mounts at one of `roots` or below, the latest first.
+/// Returns the mounts at or below any of `roots`, newest first.
 pub fn at_or_below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
     of(roots, |point, root| point.starts_with(root))
 }
 
 fn of(roots: &[PathBuf], is_of: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec<Mount>> {
-    // Most pools have no further folders, and a host may have thousands of mounts.
+    // Skip reading the table: most pools have no extra directories, and a host may have thousands of mounts.
     if roots.is_empty() {
         return Ok(Vec::new());
     }
@@ -58,8 +57,10 @@ fn of(roots: &[PathBuf], is_of: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec
     Ok(found)
 }
 
-/// Whether there is a folder of this name, open to its owner, with no mount over it. That is one call, where a look at all mounts
-/// may be thousands of lines. False also where the kernel (before 5.8) does not say.
+/// Returns `true` if `path` is a directory that its owner can fully access and that is not a mount point.
+///
+/// This takes one system call, whereas the mount table may have thousands of lines. It always returns `false` before
+/// Linux 5.8, which does not report mount points.
 pub(crate) fn is_open_folder(path: &Path) -> bool {
     let wanted = StatxFlags::TYPE | StatxFlags::MODE;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
@@ -72,10 +73,10 @@ pub(crate) fn is_open_folder(path: &Path) -> bool {
     })
 }
 
-/// How many mounts lie on one another at each point, by [`shown`].
+/// The number of mounts stacked at each mount point, keyed by the path as formatted by [`shown`].
 pub type Stacks = BTreeMap<String, u32>;
 
-/// Counts mounts by their points: one that lies on another has the same point, and hides it.
+/// Counts the mounts at each mount point. A later mount at the same point hides the earlier ones.
 pub fn stacks(found: &[Mount]) -> Stacks {
     let mut stacks = Stacks::new();
     for mount in found {
@@ -84,7 +85,8 @@ pub fn stacks(found: &[Mount]) -> Stacks {
     stacks
 }
 
-/// Of `found`, the latest first, those that lie on top of what was `given` at their points.
+/// Returns the mounts in `found` that are stacked on top of the `given` ones at their mount points. `found` must be
+/// ordered newest first.
 pub fn beyond(found: Vec<Mount>, given: &Stacks) -> Vec<Mount> {
     let mut surplus = stacks(&found);
     for (point, count) in &mut surplus {
@@ -110,11 +112,10 @@ fn is_below(point: &Path, root: &Path) -> bool {
     point != root && point.starts_with(root)
 }
 
-/// The other paths of what is at this one, which has no links in it, and those of folders in it: a bind mount shows a folder
-/// once more.
+/// Returns the other paths at which bind mounts expose `path` or its subdirectories. `path` must not contain symlinks.
 pub fn elsewhere(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mounts = read()?;
-    // Of those at one point the latest, which hides the others.
+    // Of several mounts at one point, this picks the newest, which hides the others.
     let around = mounts.iter().filter(|mount| path.starts_with(&mount.point));
     let Some(here) = around.max_by_key(|mount| mount.point.components().count()) else { return Ok(Vec::new()) };
     let inner = here.root.join(path.strip_prefix(&here.point).unwrap_or(path));
@@ -126,7 +127,8 @@ pub fn elsewhere(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(same.filter_map(shows).filter(|other| other != path).collect())
 }
 
-/// Fields: id, parent, device, root, mount point, options, optional fields up to `-`, type, source, super options.
+/// Parses a line of mountinfo. Its fields are: id, parent, device, root, mount point, options, optional fields up to
+/// `-`, type, source, super options.
 fn parse(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ').skip(2);
     let (device, root, point) = (fields.next()?, fields.next()?, fields.next()?);
@@ -135,7 +137,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
     Some(Mount { point: path(point), kind: kind.to_vec(), device: device.to_vec(), root: path(root) })
 }
 
-/// Undoes `\040` for space and the like.
+/// Decodes octal escapes, such as `\040` for a space.
 fn unescape(text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -159,7 +161,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Bytes of a path, for evidence.
+/// Formats a path for a receipt's evidence, escaping non-ASCII and control bytes.
 pub fn shown(path: &Path) -> String {
     path.as_os_str().as_bytes().escape_ascii().to_string()
 }
@@ -187,7 +189,7 @@ mod tests {
             device: b"0:1".to_vec(),
             root: PathBuf::from("/"),
         };
-        // The latest first.
+        // The mounts are ordered newest first.
         let found = vec![mount("/c/nfs", "tmpfs"), mount("/c/x", "ext4"), mount("/c/nfs", "nfs4")];
         let given = Stacks::from([("/c/nfs".to_owned(), 1), ("/c/gone".to_owned(), 2)]);
         let beyond = beyond(found, &given);

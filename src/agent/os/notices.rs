@@ -1,16 +1,15 @@
-//! Notices of the kernel's that something in a folder has changed.
+//! Watches directories for changes, using inotify.
 //!
-//! One queue serves the whole process: a user may have few of them (128, mostly), and closing one takes the kernel many
-//! milliseconds. A thread reads it and wakes whoever waits for the folder that a notice is about.
+//! One inotify instance serves the whole process, because each user gets only a few (usually 128) and closing one takes
+//! many milliseconds. A thread reads the events and wakes the watches of the affected directory.
 //!
 //! ```text
-//!   kernel ──> queue ──> thread ──by folder──> Watch::changed
+//!   kernel ──> queue ──> thread ──by directory──> Watch::changed
 //! ```
 //!
-//! Invariants
-//! * What happens in a folder after [`watch`] has returned wakes its watch, now or when it is next waited for.
+//! # Invariants
 //!
-//! Never here: what has changed.
+//! * Any change after [`watch`] returns wakes the watch, either immediately or the next time it is awaited.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,32 +24,32 @@ use rustix::fs::inotify::{CreateFlags, WatchFlags};
 use rustix::io::Errno;
 use tokio::sync::Notify;
 
-/// Files made, written or renamed, and the folder's own end.
+/// The events to watch: a file is created, written or renamed, or the directory itself is moved or deleted.
 const CHANGES: WatchFlags = WatchFlags::CREATE
     .union(WatchFlags::MODIFY)
     .union(WatchFlags::MOVED_TO)
     .union(WatchFlags::MOVE_SELF)
     .union(WatchFlags::DELETE_SELF);
 
-/// The kernel's number of a folder that is watched.
+/// The inotify watch descriptor of a directory.
 type Number = i32;
 
-/// The queue, with those who wait. Of one folder there may be several watches.
+/// The inotify instance and its subscribers. A directory may have several subscribers.
 #[derive(Debug)]
 struct Queue {
     file: OwnedFd,
     watches: Mutex<HashMap<Number, Vec<Waiting>>>,
 }
 
-/// One who waits.
+/// A subscriber to a directory's changes.
 #[derive(Debug)]
 struct Waiting {
     notify: Arc<Notify>,
-    /// Whether a file with this name is of interest.
+    /// Returns `true` for the file names that the subscriber cares about.
     counts: fn(&[u8]) -> bool,
 }
 
-/// A folder whose changes are waited for.
+/// A subscription to a directory's changes, which ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch {
     queue: Arc<Queue>,
@@ -58,12 +57,12 @@ pub(crate) struct Watch {
     notify: Arc<Notify>,
 }
 
-/// Watches a folder for changes of files whose names count, and for its own end. An error where the kernel gives no notices, or none
-/// of this folder.
+/// Watches a directory for changes to files whose names pass `name_filter`, and for its own removal. Fails if inotify
+/// is unavailable or cannot watch the directory.
 pub(crate) fn watch(folder: &Path, counts: fn(&[u8]) -> bool) -> io::Result<Watch> {
     let queue = queue()?;
     let notify = Arc::new(Notify::new());
-    // Under the lock, so that no other watch of the folder ends it in between.
+    // Hold the lock, so that dropping another watch of this directory cannot remove the descriptor in between.
     let mut watches = queue.watches.lock();
     let number = inotify::add_watch(&queue.file, folder, CHANGES)?;
     watches.entry(number).or_default().push(Waiting { notify: Arc::clone(&notify), counts });
@@ -72,7 +71,7 @@ pub(crate) fn watch(folder: &Path, counts: fn(&[u8]) -> bool) -> io::Result<Watc
 }
 
 impl Watch {
-    /// Waits for a change since the last time. May be dropped at any time.
+    /// Waits until something has changed since the previous call. This method is cancel-safe.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }
@@ -85,13 +84,13 @@ impl Drop for Watch {
         others.retain(|other| !Arc::ptr_eq(&other.notify, &self.notify));
         if others.is_empty() {
             watches.remove(&self.number);
-            // The kernel has ended it where the folder is gone.
+            // If the directory was deleted, the kernel has already removed the watch.
             let _ = inotify::remove_watch(&self.queue.file, self.number);
         }
     }
 }
 
-/// The process's queue, made when it is first asked for.
+/// Returns the process-wide inotify queue, creating it on first use.
 fn queue() -> io::Result<Arc<Queue>> {
     static QUEUE: Mutex<Option<Arc<Queue>>> = Mutex::new(None);
     let mut made = QUEUE.lock();
@@ -100,20 +99,20 @@ fn queue() -> io::Result<Arc<Queue>> {
     }
     let queue = Arc::new(Queue { file: inotify::init(CreateFlags::CLOEXEC)?, watches: Mutex::default() });
     let served = Arc::clone(&queue);
-    // Without its thread nobody would be woken, so there is no queue then.
+    // Store the queue only once its thread is running, since nothing else would wake the subscribers.
     std::thread::Builder::new().name("notices".to_owned()).spawn(move || served.serve())?;
     Ok(Arc::clone(made.insert(queue)))
 }
 
 impl Queue {
-    /// Passes notices on for as long as the process lives.
+    /// Dispatches inotify events to their subscribers for the lifetime of the process.
     fn serve(&self) {
         let mut room = [MaybeUninit::uninit(); 16 << 10];
         let mut notices = inotify::Reader::new(&self.file, &mut room);
         loop {
             match notices.next() {
                 Ok(notice) if notice.events().contains(inotify::ReadFlags::QUEUE_OVERFLOW) => {
-                    // Some are lost, and nobody knows whose.
+                    // Events were lost and we cannot tell which, so wake every subscriber.
                     self.watches.lock().values().flatten().for_each(|waiting| waiting.notify.notify_one());
                 }
                 Ok(notice) => {

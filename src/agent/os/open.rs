@@ -1,6 +1,5 @@
-//! Opening for the walker: by descriptor, by one name, and with proof of what was opened.
-//!
-//! Never here: removing.
+//! Helpers for walking untrusted directory trees: they open one name at a time, relative to a descriptor, and verify
+//! what was opened.
 
 use std::ffi::CStr;
 use std::io;
@@ -10,13 +9,14 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 
-/// Tries of an openat2 that a concurrent rename disturbs.
+/// The number of times to try an `openat2` call that a concurrent rename interrupts.
 const DISTURBED: u32 = 64;
 
-/// Opens an entry of `folder` by the kernel's own care: beneath it, in the same mount, and through no link.
+/// Opens an entry of `directory`, having the kernel ensure that it stays beneath the directory, on the same mount, and
+/// follows no symlink.
 pub(crate) fn open_beneath(folder: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
-    // A handle may stand for a symlink itself; nothing else may even end in one.
+    // An `O_PATH` handle may refer to a symlink itself. Any other open must not end in one.
     let resolve = if flags.contains(OFlags::PATH) { resolve } else { resolve | ResolveFlags::NO_SYMLINKS };
     let mut opened = Err(Errno::AGAIN);
     for _ in 0..DISTURBED {
@@ -28,7 +28,7 @@ pub(crate) fn open_beneath(folder: BorrowedFd<'_>, name: &CStr, flags: OFlags) -
     opened
 }
 
-/// The folder above, if it still is the one we came from.
+/// Opens the parent of `inner`, and checks that it still has the `expected` device and inode numbers.
 pub(crate) fn reopen_above(inner: BorrowedFd<'_>, expected: (u64, u64)) -> Result<OwnedFd, String> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(inner, "..", flags, Mode::empty()).map_err(reason)?;
@@ -44,21 +44,22 @@ pub(crate) fn identity(folder: BorrowedFd<'_>) -> io::Result<(u64, u64)> {
     Ok((status.st_dev, status.st_ino))
 }
 
-/// The mount that a descriptor is in. Bind mounts of the same filesystem have the same device, but different mounts.
+/// Returns the ID of the mount that contains an open file. Unlike device numbers, mount IDs distinguish bind mounts of
+/// the same filesystem.
 pub(crate) fn mount_of(file: BorrowedFd<'_>) -> io::Result<u64> {
     if let Ok(found) = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)
         && StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID)
     {
         return Ok(found.stx_mnt_id);
     }
-    // Kernels before 5.8 say it only in /proc.
+    // Before Linux 5.8, the mount ID is only available in /proc.
     let info = crate::os::kernel::text(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).and_then(|id| id.trim().parse().ok());
     id.ok_or_else(|| io::Error::other("no mount id"))
 }
 
-/// Whether a path leads to this very folder, in the same mount, and through no link at its end. False also where the kernel (before
-/// 5.8) does not say which mount it is.
+/// Returns `true` if `path` refers to this open directory, on the same mount, without following a final symlink. Always
+/// returns `false` before Linux 5.8, which does not report the mount.
 pub(crate) fn leads_to(path: &Path, folder: BorrowedFd<'_>) -> bool {
     let wanted = StatxFlags::INO | StatxFlags::MNT_ID;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
@@ -74,12 +75,12 @@ pub(crate) fn proc_path(file: BorrowedFd<'_>) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Opens for reading what a handle stands for.
+/// Opens the file behind an `O_PATH` handle for reading.
 pub(crate) fn reopen(handle: BorrowedFd<'_>, flags: OFlags) -> Result<OwnedFd, Errno> {
     rustix::fs::open(proc_path(handle), OFlags::RDONLY | OFlags::CLOEXEC | flags, Mode::empty())
 }
 
-/// A system error as one word for evidence.
+/// Formats an OS error as a short keyword for a receipt's evidence.
 pub(crate) fn reason(error: Errno) -> String {
     match error {
         Errno::PERM => "not-permitted".to_owned(),
@@ -89,7 +90,7 @@ pub(crate) fn reason(error: Errno) -> String {
     }
 }
 
-/// Opens a folder by its whole path, which must have no symlink in it. `None`: it is not there.
+/// Opens a directory by a path that must not contain symlinks. Returns `None` if it does not exist.
 pub(crate) fn open_folder(path: &Path, openat2: bool) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = if openat2 {

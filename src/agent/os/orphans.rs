@@ -1,18 +1,17 @@
-//! Orphans that the agent adopts: processes that a job's supervisor leaves behind when it is killed.
+//! Adopts and reaps the processes that a job leaves behind when its supervisor is killed.
 //!
-//! A supervisor adopts the orphans of its job. When it is killed, they go to the next process above it that adopts orphans,
-//! and the agent that started it is one. Without groups, a user or namespaces of the job's own, this is the only way to find
-//! a process that has left its environment, folder and family. An agent that was restarted since then gets none of them:
-//! `processes` reports then that processes may be left.
+//! A supervisor is the subreaper for its job. If it is killed, its children pass to the next subreaper up, which is the
+//! agent that started it. When a job has no cgroup, user or namespaces of its own, this is the only way to find a
+//! process that has changed its environment, directory and parent. An agent that has restarted since then does not get
+//! the orphans, and `processes` reports that some may remain.
 //!
-//! A child of this process is an orphan if the agent did not start it. So each child that it starts is recorded under a
-//! lock, before any list of processes can be compared with the record.
+//! Any child that the agent did not start is an orphan. Each child that it does start is therefore recorded under a
+//! lock, before a process list can be compared with the record.
 //!
-//! Invariants
-//! * No child that this process started is taken for an orphan.
-//! * Only orphans are reaped here.
+//! # Invariants
 //!
-//! Never here: ending an orphan.
+//! * A child that this process started is never mistaken for an orphan.
+//! * This module reaps only orphans.
 
 use std::collections::HashSet;
 use std::io;
@@ -26,14 +25,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::os::process;
 use crate::os::process::{Id, Process};
 
-/// Children that this process started; none where it takes no orphans in. One per process, as parenthood is.
+/// The children that this process started, or `None` if it does not adopt orphans. This is global because parenthood is
+/// per process.
 static STARTED: Mutex<Option<HashSet<Id>>> = Mutex::new(None);
 
-/// After a child's end, before orphans are collected: one look at /proc for many ends.
+/// The delay between a child's exit and reaping orphans, so that one scan of /proc covers many exits.
 const COLLECTING: Duration = Duration::from_millis(500);
 
-/// From here on orphans come to this process. Only for one that is an agent and nothing else: whatever child of it the
-/// agent did not start is taken for an orphan.
+/// Makes this process a subreaper, so that it adopts orphaned descendants.
+///
+/// Call this only in a process that runs nothing but the agent, because any child that the agent did not start is
+/// treated as an orphan.
 pub fn adopt() {
     let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
     match rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
@@ -42,20 +44,21 @@ pub fn adopt() {
     }
 }
 
-/// Starts a child, and records it under the lock. `pid` gives the child's number.
+/// Spawns a child with `start` and records it, so that it is not mistaken for an orphan. `pid` extracts the child's
+/// pid.
 pub(crate) fn spawn<T>(start: impl FnOnce() -> io::Result<T>, pid: impl FnOnce(&T) -> Option<u32>) -> io::Result<T> {
     let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
     let child = start()?;
     if let (Some(started), Some(pid)) = (&mut *started, pid(&child).and_then(|pid| i32::try_from(pid).ok())) {
-        // Not collected yet, so that the number is still its own.
+        // The child has not been reaped yet, so its pid cannot have been reused.
         started.extend(process::read(pid)?.map(|process| process.id));
     }
     Ok(child)
 }
 
-/// The processes among `all` that this one has adopted; none where it adopts no orphans.
+/// Returns the processes in `all` that this process has adopted, or `None` if it does not adopt orphans.
 pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
-    // A child in `all` that was started here is recorded once the lock is held.
+    // Once we hold the lock, every child in `all` that we started has been recorded.
     let started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
     let started = started.as_ref()?;
     let own = rustix::process::getpid().as_raw_nonzero().get();
@@ -63,13 +66,13 @@ pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
     Some(all.iter().filter(is_orphan).cloned().collect())
 }
 
-/// Collects orphans that have ended, and forgets children that are gone.
+/// Reaps orphans that have exited, and forgets children that no longer exist.
 pub(crate) fn reap() -> io::Result<()> {
-    // Mostly those that have ended were started here, and their own tasks have collected them.
+    // Usually the exited children are our own and their tasks have already reaped them, so no scan is needed.
     let all = if waits_for_collection() { process::all()?.processes } else { Vec::new() };
     for orphan in orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
         if let Some(pid) = rustix::process::Pid::from_raw(orphan.id.pid) {
-            // It may have been reaped already.
+            // The orphan may have been reaped already.
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
         }
     }
@@ -79,13 +82,13 @@ pub(crate) fn reap() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether any child has ended and was not collected yet; it stays as it is.
+/// Returns `true` if any child has exited and not been reaped, without reaping it.
 fn waits_for_collection() -> bool {
     let ended = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     !matches!(rustix::process::waitid(WaitId::All, ended), Ok(None) | Err(Errno::CHILD))
 }
 
-/// Collects orphans as they end, for as long as it is awaited.
+/// Reaps orphans as they exit, until the future is dropped.
 pub(crate) async fn reap_always() -> io::Result<()> {
     if orphans(&[]).is_none() {
         return std::future::pending().await;

@@ -1,8 +1,7 @@
-//! What a host's package manager has installed: dpkg or rpm.
+//! Queries the host's package manager (dpkg or rpm) for installed packages and their files.
 //!
-//! Each function takes the folder that is the system's `/`.
-//!
-//! Never here: installing anything, or taking the package manager's lock, which would make the operator's `apt-get` fail.
+//! The `system` parameter is the system's root directory. This module never takes the package manager's lock, since
+//! that would make an operator's `apt-get` fail.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -17,25 +16,25 @@ use rustix::process::{Flock, FlockType};
 use super::orphans;
 
 const DPKG: &str = "var/lib/dpkg/status";
-/// The files that change with every installation.
+/// The package database files, which change with every installation.
 const DATABASES: [&str; 4] =
     [DPKG, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
 const LOCKS: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
 
-/// A text that changes when packages do.
+/// Returns a fingerprint that changes whenever the installed packages do.
 pub(crate) fn stamp(system: &Path) -> String {
     let found = DATABASES.iter().filter_map(|database| fs::metadata(system.join(database)).ok());
     found.map(|found| format!("{} {}.{};", found.len(), found.mtime(), found.mtime_nsec())).collect()
 }
 
-/// Whether packages are being installed at this moment.
+/// Returns `true` if a package manager currently holds its lock.
 pub(crate) fn are_changing(system: &Path) -> bool {
     let is_held =
         |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
     LOCKS.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
 }
 
-/// Each package with its version.
+/// Returns every installed package as `name version`.
 pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
     let Ok(status) = fs::read(system.join(DPKG)) else {
         let listed = rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
@@ -49,7 +48,7 @@ pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
     String::from_utf8_lossy(&status).split("\n\n").filter_map(package).collect()
 }
 
-/// The files and folders that packages own.
+/// The set of files and directories that belong to installed packages.
 #[derive(Debug, Default)]
 pub(crate) struct Owned(HashSet<PathBuf>);
 
@@ -65,18 +64,18 @@ impl Owned {
         Self(owned)
     }
 
-    /// `path`: without the first `/`.
+    /// Returns `true` if a package owns `path`, which must be given without its leading `/`.
     pub(crate) fn has(&self, path: &Path) -> bool {
         self.0.contains(merged(path))
     }
 }
 
-/// Packages say `/bin/sh` of what lies in `/usr/bin`.
+/// Strips a leading `usr`, because packages may list `/bin/sh` for a file that is in `/usr/bin`.
 fn merged(path: &Path) -> &Path {
     path.strip_prefix("usr").unwrap_or(path)
 }
 
-/// What rpm prints; nothing where the system has none.
+/// Runs `rpm` and returns its standard output, which is empty if the system has no rpm database.
 fn rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
     if !DATABASES[1..].iter().any(|database| system.join(database).exists()) {
         return Vec::new();

@@ -1,13 +1,14 @@
-//! Processes of this host as /proc shows them, and signals that cannot hit the wrong one.
+//! Inspects the host's processes through /proc, and signals them safely despite pid reuse.
 //!
-//! A pid says nothing lasting; a pid with its start time names one process until the next boot. Signals go through a pidfd
-//! that is opened first and whose start time is compared then, so that a pid reused in between is not hit.
+//! A pid can be reused, but a pid together with its start time identifies one process until the next boot. To send a
+//! signal, we open a pidfd first and then compare the start time, so that a new process with the same pid is never hit.
 //!
-//! Invariants
-//! * Kernel threads (by flag, not by name), this process and its ancestors are never signalled.
-//! * What cannot be read for lack of rights is counted, never taken for innocent in silence.
+//! # Invariants
 //!
-//! Never here: deciding which process is a leftover; see `processes::search`.
+//! * Kernel threads (identified by flag, not by name), this process and its ancestors are never signaled.
+//! * A process that cannot be read for lack of permission is counted, never silently assumed to be unrelated.
+//!
+//! `processes::search` decides which processes are a job's leftovers.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,65 +24,65 @@ use serde::{Deserialize, Serialize};
 use crate::os::listing::Listing;
 use crate::os::{kernel, listing};
 
-/// A process id, as the kernel prints it.
+/// A process ID, as it appears in /proc.
 pub type Pid = i32;
 
 mod limits {
-    /// What of a process's environment is read: as much as the kernel lets a process begin with. A process can say
-    /// afterwards that its environment is elsewhere, and of any length.
+    /// The maximum number of bytes to read of a process's environment, equal to the kernel's limit at exec. A limit is
+    /// needed because a process can later point its environment at memory of any size.
     pub(super) const ENVIRONMENT: u64 = 6 << 20;
-    /// More than /proc has to say of one process in `stat`, and in `status` before the groups that it is in.
+    /// The buffer size for a process's `stat` file, which also covers its `status` file up to the list of groups.
     pub(super) const ABOUT: usize = 1024;
 }
 
-/// Flag in /proc/pid/stat of a kernel thread (PF_KTHREAD).
+/// The flag in /proc/pid/stat that marks a kernel thread (PF_KTHREAD).
 const KERNEL_THREAD: u32 = 0x0020_0000;
 
-/// A process for as long as this boot lasts.
+/// Identifies a process uniquely within one boot, even if its pid is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Id {
-    /// Its pid.
+    /// The process's pid.
     pub pid: Pid,
-    /// When it started, in clock ticks since boot.
+    /// The process's start time, in clock ticks since boot.
     pub start: u64,
 }
 
-/// One process.
+/// A snapshot of one process, read from /proc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Process {
-    /// Which one.
+    /// The process's pid and start time.
     pub id: Id,
-    /// Its parent.
+    /// The pid of the parent process.
     pub parent: Pid,
-    /// Its process group.
+    /// The process group ID.
     pub group: Pid,
-    /// Its session.
+    /// The session ID.
     pub session: Pid,
-    /// Its name, at most 15 bytes, as it likes to be called.
+    /// The process's name, at most 15 bytes. A process can set this to anything.
     pub name: Vec<u8>,
-    /// Its state: `R`, `S`, `D`, `T`, `Z`, ...
+    /// The process's state letter, such as `R`, `S`, `D`, `T` or `Z`.
     pub state: u8,
-    /// Whether it is a thread of the kernel.
+    /// Whether the process is a kernel thread.
     pub kernel: bool,
 }
 
 impl Process {
-    /// Whether it can still do anything: a zombie cannot, it only waits for its parent.
+    /// Returns `true` unless the process is dead or a zombie.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, b'Z' | b'X' | b'x')
     }
 
-    /// `name(pid)` for evidence.
+    /// Formats the process as `name(pid)` for a receipt's evidence.
     pub fn shown(&self) -> String {
         format!("{}({})", self.name.escape_ascii(), self.id.pid)
     }
 }
 
-/// Gives an agent and its supervisors another boot than the host's, in a debug build: a restart of the host.
+/// The environment variable that overrides the boot ID in debug builds, so that tests can simulate a reboot.
 #[cfg(debug_assertions)]
 const BOOT: &str = "REMUDA_BOOT_ID";
 
-/// This boot's id.
+/// Returns the ID of the host's current boot.
 pub fn boot_id() -> io::Result<String> {
     #[cfg(debug_assertions)]
     if let Ok(another) = std::env::var(BOOT) {
@@ -95,29 +96,30 @@ pub fn boot_id() -> io::Result<String> {
     Ok(ID.get_or_init(|| id).clone())
 }
 
-/// This process.
+/// Returns the ID of the current process.
 pub fn own() -> io::Result<Id> {
     read_own().map(|process| process.id)
 }
 
-/// This process's session; zero if it is unknown, as where the session was begun outside this pid namespace.
+/// Returns this process's session ID, or zero if it is unknown, as when the session leader is outside this pid
+/// namespace.
 pub fn session() -> Pid {
     read_own().map_or(0, |process| process.session)
 }
 
-/// This process's group; zero in the same cases.
+/// Returns this process's group ID, or zero if it is unknown, as when the group leader is outside this pid namespace.
 pub fn group() -> Pid {
     read_own().map_or(0, |process| process.group)
 }
 
-/// From /proc: `getsid` and `getpgrp` answer zero as well where the leader is outside this pid namespace, which `rustix` takes
-/// for impossible.
+/// Reads the current process from /proc. We avoid `getsid` and `getpgrp` because they return zero if the leader is
+/// outside this pid namespace, which `rustix` assumes is impossible.
 fn read_own() -> io::Result<Process> {
     let pid = rustix::process::getpid().as_raw_nonzero().get();
     read(pid)?.ok_or_else(|| io::Error::other("/proc does not show this process"))
 }
 
-/// The process with this pid, if there is one.
+/// Reads the process with this pid. Returns `None` if there is none.
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
     match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::ABOUT]) {
         Ok(stat) => Ok(parse(stat)),
@@ -126,21 +128,21 @@ pub fn read(pid: Pid) -> io::Result<Option<Process>> {
     }
 }
 
-/// Whether this very process still lives.
+/// Returns `true` if this exact process is still alive.
 pub fn is_alive(id: Id) -> bool {
     matches!(read(id.pid), Ok(Some(process)) if process.id == id && process.is_alive())
 }
 
-/// Every process but kernel threads.
+/// Lists every process except kernel threads.
 pub fn all() -> io::Result<Listing> {
     listing::all()
 }
 
-/// This process and those it descends from, without a list of all.
+/// Returns this process and its ancestors, without scanning all processes.
 pub fn ancestry() -> io::Result<Vec<Process>> {
     let mut line: Vec<Process> = Vec::new();
     let mut pid = rustix::process::getpid().as_raw_nonzero().get();
-    // A parent that ended meanwhile left its children to another process, which may be met twice.
+    // A parent that exits during the walk passes its children to another process, which we might otherwise visit twice.
     while pid > 0
         && line.iter().all(|process| process.id.pid != pid)
         && let Some(process) = read(pid)?
@@ -151,7 +153,7 @@ pub fn ancestry() -> io::Result<Vec<Process>> {
     Ok(line)
 }
 
-/// This process and those it descends from; they are never leftovers.
+/// Returns the pids of this process and its ancestors in `all`. These are never treated as a job's leftovers.
 pub fn ancestors_in(all: &[Process]) -> HashSet<Pid> {
     let parents: HashMap<Pid, Pid> = all.iter().map(|process| (process.id.pid, process.parent)).collect();
     let mut line = HashSet::new();
@@ -162,7 +164,7 @@ pub fn ancestors_in(all: &[Process]) -> HashSet<Pid> {
     line
 }
 
-/// The descendants of `roots` among `all`, without the roots.
+/// Returns the descendants of `roots` among `all`, excluding the roots themselves.
 pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
     let mut children: HashMap<Pid, Vec<Id>> = HashMap::new();
     for process in all {
@@ -186,35 +188,36 @@ pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
 pub(crate) struct Environment(Vec<u8>);
 
 impl Environment {
-    /// That of this process; of one that is gone nothing.
+    /// Reads a process's initial environment, which is empty if the process no longer exists.
     pub(crate) fn of(pid: Pid) -> io::Result<Self> {
         match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::ENVIRONMENT) {
             Ok(environment) => Ok(Self(environment)),
-            // A process that ends while it is read has no leftovers of its own.
+            // A process that exits while we read it is no longer a leftover.
             Err(error) if is_gone(&error) => Ok(Self::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// What follows `prefix` in the first entry that begins with it.
+    /// Returns the rest of the first `NAME=value` entry that starts with `prefix`.
     pub(crate) fn entry(&self, prefix: &[u8]) -> Option<&[u8]> {
         self.0.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(prefix))
     }
 }
 
-/// What follows `prefix` in the first entry that begins with it of the environment that a process was started with.
+/// Finds the first entry that starts with `prefix` in a process's initial environment, and returns the rest of it.
 pub fn environment_entry(pid: Pid, prefix: &[u8]) -> io::Result<Option<Vec<u8>>> {
     Ok(Environment::of(pid)?.entry(prefix).map(<[u8]>::to_vec))
 }
 
-/// A process's effective user, to whom the kernel gives its folder in /proc. None once it is gone. That costs a small part of
-/// [`users`].
+/// Returns a process's effective user ID, taken from the owner of its directory in /proc, or `None` if it no longer
+/// exists. This is much cheaper than [`users`].
 pub(crate) fn effective_user(pid: Pid) -> Option<u32> {
     let found = rustix::fs::statx(CWD, format!("/proc/{pid}"), AtFlags::empty(), StatxFlags::UID);
     found.ok().map(|found| found.stx_uid)
 }
 
-/// A process's user ids: real, effective, saved, of its file accesses. None once it is gone.
+/// Returns a process's real, effective, saved and filesystem user IDs. The list is empty if the process no longer
+/// exists.
 pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
     match kernel::read_once(format!("/proc/{pid}/status"), &mut [0; limits::ABOUT]) {
         Ok(status) => {
@@ -227,19 +230,20 @@ pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
     }
 }
 
-/// Whether one of a process's user ids is this one.
+/// Returns `true` if any of a process's user IDs is `uid`.
 pub fn has_user(pid: Pid, uid: u32) -> io::Result<bool> {
     Ok(users(pid)?.contains(&uid))
 }
 
-/// Whether no process has this user, not even a zombie. The kernel looks at all processes in one moment, which no list does,
-/// so one that forks meanwhile is not missed. False where the kernel does not say.
+/// Returns `true` if no process, not even a zombie, runs as this user. Returns `false` if the kernel cannot tell.
+///
+/// Unlike a scan of /proc, the kernel checks all processes atomically, so a process that is forking cannot be missed.
 pub fn is_unused_user(uid: u32) -> bool {
     rustix::process::getpriority_user(rustix::process::Uid::from_raw(uid)) == Err(rustix::io::Errno::SRCH)
 }
 
-/// What ties a process to a path below one of `roots`: `cwd`, `root`, `exe`, or a file that it has open for writing. An
-/// error when that may not be read.
+/// Returns how a process uses a path below one of `roots`: as its `cwd`, `root` or `exe`, or as an `fd` open for
+/// writing. Fails if its descriptors may not be read.
 pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
     if let Some(what) = ["cwd", "root", "exe"].into_iter().find(|what| leads(&format!("/proc/{pid}/{what}"), roots)) {
         return Ok(Some(what));
@@ -254,7 +258,7 @@ pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
     Ok(held.any(|fd| is_writable(pid, &fd)).then_some("fd"))
 }
 
-/// Whether a process works in a folder below one of `roots`.
+/// Returns `true` if a process's working directory is below one of `roots`.
 pub(crate) fn is_in(pid: Pid, roots: &[PathBuf]) -> bool {
     leads(&format!("/proc/{pid}/cwd"), roots)
 }
@@ -263,8 +267,8 @@ fn leads(link: &str, roots: &[PathBuf]) -> bool {
     fs::read_link(link).is_ok_and(|path| roots.iter().any(|root| path.starts_with(root)))
 }
 
-/// The files that a process is at work with: where it is, what it executes, what it has open for writing or shares as memory
-/// that it writes to. What may not be seen is left out.
+/// Returns the paths that a process is using: its working and root directories, its executable, files open for writing,
+/// and writable shared mappings. Paths that may not be read are omitted.
 pub fn holds(pid: Pid) -> Vec<PathBuf> {
     let mut held: Vec<PathBuf> =
         ["cwd", "root", "exe"].iter().filter_map(|what| fs::read_link(format!("/proc/{pid}/{what}")).ok()).collect();
@@ -272,7 +276,7 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
     let open =
         open.filter_map(|entry| Some((entry.file_name().into_string().ok()?, fs::read_link(entry.path()).ok()?)));
     held.extend(open.filter(|(fd, path)| path.is_absolute() && is_writable(pid, fd)).map(|(_, path)| path));
-    // Range, rights, offset, device, inode, and the path to the end of the line.
+    // Each line has the range, permissions, offset, device and inode, followed by the path.
     let maps = kernel::read(format!("/proc/{pid}/maps")).unwrap_or_default();
     for line in maps.split(|byte| *byte == b'\n').filter(|line| line.contains(&b'/')) {
         let shared = line
@@ -286,24 +290,25 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
     held
 }
 
-/// Whether descriptor `fd` is open for writing, by the access bits of its flags.
+/// Returns `true` if a process's descriptor `fd` is open for writing.
 fn is_writable(pid: Pid, fd: &str) -> bool {
     let Ok(info) = kernel::text(format!("/proc/{pid}/fdinfo/{fd}")) else { return false };
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok()).is_some_and(|flags| flags & 0o3 != 0)
 }
 
-/// Signals exactly this process. False: it is gone. `by_handle`: the kernel has pidfds.
+/// Sends a signal to this exact process. Returns `false` if it no longer exists. Set `use_pidfd` if the kernel supports
+/// pidfds.
 pub fn signal(id: Id, signal: Signal, by_handle: bool) -> io::Result<bool> {
     let Some(pid) = rustix::process::Pid::from_raw(id.pid) else { return Ok(false) };
     let handle = match by_handle.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
         Some(Err(rustix::io::Errno::SRCH)) => return Ok(false),
-        // EINVAL: the pid became that of a thread which is no process.
+        // EINVAL means that the pid was reused for a thread that is not a group leader.
         Some(Err(rustix::io::Errno::INVAL)) => return Ok(false),
         Some(opened) => Some(opened?),
         None => None,
     };
-    // The handle holds on to whatever has the pid now; only then does comparing the start time prove anything.
+    // Compare the start time after opening, because the pidfd pins whichever process has the pid at that moment.
     match read(id.pid)? {
         Some(process) if process.id == id && !process.kernel => {}
         Some(_) | None => return Ok(false),
@@ -319,26 +324,31 @@ pub fn signal(id: Id, signal: Signal, by_handle: bool) -> io::Result<bool> {
     }
 }
 
-/// Kills a whole process group, forks under way included: the kernel lets no fork pass a signal to the group. Only for a
-/// group that a process was just seen in which is to be killed, in a session of that process's own lease.
+/// Kills a whole process group, including children that are being forked, since the kernel does not let a fork escape a
+/// group signal.
+///
+/// Use this only for the group of a process that was just seen and is to be killed, in a session that belongs to that
+/// process's lease.
 pub(crate) fn kill_group(group: Pid) {
-    // To the kernel group 1 is everybody.
+    // The kernel interprets group 1 as every process.
     let is_other = group > 1 && group != self::group();
     if let Some(other) = rustix::process::Pid::from_raw(group).filter(|_| is_other) {
         let _ = rustix::process::kill_process_group(other, Signal::KILL);
     }
 }
 
-/// Sends a signal to the process group of a child that was not reaped yet, so that its number is still its own. One that
-/// has no group yet, as at a terminal until it has begun its session, gets the signal alone.
+/// Signals the process group of a child that has not been reaped, so its pid cannot have been reused. If the child has
+/// no group yet, as with a terminal command that has not started its session, only the child is signaled.
 pub(crate) fn signal_group_of(child: rustix::process::Pid, signal: Signal) {
     if rustix::process::kill_process_group(child, signal) == Err(rustix::io::Errno::SRCH) {
         let _ = rustix::process::kill_process(child, signal);
     }
 }
 
-/// Kills a process, unless it is this one, and all that descend from it, with their process groups. Only for what has begun a
-/// session, as every job has. What was being forked may be left: whoever must be sure looks again.
+/// Kills `root` (unless it is this process), its descendants and their process groups.
+///
+/// `root` must have started its own session, as every job does. A child that was being forked may survive, so callers
+/// that need certainty must scan again.
 pub(crate) fn kill_tree(root: Id) -> io::Result<()> {
     let all = all()?.processes;
     let below = descendants(&all, &[root]);
@@ -346,25 +356,26 @@ pub(crate) fn kill_tree(root: Id) -> io::Result<()> {
     let is_below = |process: &&Process| process.id == root || below.contains(&process.id);
     for process in all.iter().filter(is_below).filter(|process| process.id.pid != own && process.is_alive()) {
         kill_group(process.group);
-        // Mostly it has gone with its group.
+        // Usually the process has already died with its group.
         let _ = signal(process.id, Signal::KILL, false);
     }
     Ok(())
 }
 
-/// Kills whatever has this pid now; only for pids just read from a group that is to be emptied.
+/// Kills whichever process has this pid. Use this only for a pid just read from a cgroup that is being emptied.
 pub(crate) fn kill_pid(pid: Pid) {
     if let Some(pid) = rustix::process::Pid::from_raw(pid) {
         let _ = rustix::process::kill_process(pid, Signal::KILL);
     }
 }
 
-/// /proc answers ENOENT before a process's end is complete and ESRCH during it.
+/// Returns `true` if an error from /proc means that the process is gone: ENOENT or, while it is exiting, ESRCH.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
 }
 
-/// `pid (name) state ppid pgrp session tty tpgid flags ...`, the start time is field 22. The name may hold anything.
+/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
+/// The name may contain any bytes.
 fn parse(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;
@@ -409,7 +420,7 @@ mod tests {
         assert!(!is_alive(id) && !signal(id, Signal::KILL, true).unwrap());
     }
 
-    /// As for an agent that `unshare` or `nsenter` started, without a session of its own.
+    /// Covers an agent that was started by `unshare` or `nsenter` and has no session of its own.
     #[test]
     fn a_session_and_a_group_from_outside_the_namespace_are_none() {
         const EXPECTED: &str = "REMUDA_TEST_SESSION";
@@ -474,7 +485,7 @@ mod tests {
     #[test]
     fn a_user_is_nobodys_once_his_last_process_was_waited_for() {
         use std::os::unix::process::CommandExt;
-        // Of the highest ids, which no range for people or programs reaches.
+        // Pick a uid near the maximum, far above the ranges for people and services.
         let uid = 4_294_000_000 + std::process::id() % 900_000;
         assert!(is_unused_user(uid));
         let Ok(mut child) = Command::new("sleep").arg("60").uid(uid).spawn() else {
@@ -507,7 +518,7 @@ mod tests {
     fn the_environment_and_the_line_are_seen() {
         let mut child = Command::new("sleep").arg("60").env("REMUDA_TEST_MARK", "here/1").spawn().unwrap();
         let pid = child.id().try_into().unwrap();
-        // The environment is that of `sleep` only once the child has called exec.
+        // The child only has the new environment once it has called exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while environment_entry(pid, b"REMUDA_TEST_MARK=here/").unwrap().as_deref() != Some(b"1") {
             assert!(std::time::Instant::now() < deadline, "never seen");

@@ -1,18 +1,18 @@
-//! Small records on disk: whole or not there.
+//! Reads and atomically writes small JSON records on disk.
 //!
-//! A record that must not fail on a full disk has a slot: a file with its space allocated beforehand, which is filled in
-//! place and then renamed. Neither needs a block or an inode. A power cut may undo the name, not the content. Where the file
-//! system writes changes to a new place all the same, the slot gives up its space first.
+//! A record that must be writable on a full disk gets a *slot*: a preallocated file that is filled in place and then
+//! renamed. Neither step needs a new block or inode. A power cut may undo the rename, but not the contents. On
+//! filesystems that copy on write regardless, the slot frees its space first.
 //!
-//! Few records of a lease are synced, since every job would wait for the disk. That a job was begun must survive: it is
-//! in the worker's facts (`worker::state_folder`), which are synced before the job starts. `spec.json` and `lease.json`
-//! mean nothing after a reboot; one that a power cut left empty counts as missing.
+//! Few of a lease's records are synced, since every job would have to wait for the disk. The fact that a job started
+//! must survive, so it is stored in the worker's state (`worker::state_folder`), which is synced before the job starts.
+//! `spec.json` and `lease.json` are meaningless after a reboot, and a record that a power cut left empty counts as
+//! missing.
 //!
-//! Invariants
-//! * A record is replaced by rename, and synced where it must survive a power cut.
-//! * Records are readable by the agent's user alone.
+//! # Invariants
 //!
-//! Never here: what a record means.
+//! * A record is replaced by a rename, and is synced if it must survive a power cut.
+//! * Only the agent's user can read records.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
@@ -27,7 +27,7 @@ use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Reads a record; `None` if there is none, or only the space of one (a power cut came before an unsynced one).
+/// Reads a record. Returns `None` if the file is missing or blank, as an unsynced record may be after a power cut.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(None),
@@ -37,12 +37,12 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// Replaces a record, and returns when it would survive a power cut.
+/// Replaces a record and syncs it, so that it survives a power cut.
 pub(crate) fn write<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
     replace(path, record, Durability::ContentAndName)
 }
 
-/// Replaces a record that means nothing after the next boot.
+/// Replaces a record without syncing it. Use this for records that are meaningless after a reboot.
 pub(crate) fn write_unsynced<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
     replace(path, record, Durability::Nothing)
 }
@@ -53,15 +53,15 @@ fn replace<T: Serialize>(path: &Path, record: &T, synced: Durability) -> io::Res
     AtomicFile { path, temporary: &temporary, mode: 0o600, synced }.write(&bytes)
 }
 
-/// A file that is empty and the agent's alone, and is written in its place.
+/// Creates or truncates a file that only the agent's user can access, and asks the filesystem to overwrite it in place.
 pub(crate) fn private(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    // Without it the file can be written all the same, but for a full disk.
+    // If this fails, the file is still writable except on a full disk.
     let _ = in_place::write_in_place(&file);
     Ok(file)
 }
 
-/// The space of a record that is to be written later, whatever the disk is like then.
+/// Preallocated space for a record, so that it can be written later even if the disk is full.
 #[derive(Debug)]
 pub(crate) struct Slot {
     file: File,
@@ -70,10 +70,10 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Bytes of a slot: one block of any usual filesystem, and more than any record in one.
+    /// The size of a slot: one block on common filesystems, and larger than any record stored in a slot.
     const BYTES: usize = 4096;
 
-    /// Allocates the space of the record `path`; the record is not there before it is filled.
+    /// Allocates space for the record at `path`. The record does not exist until the slot is filled.
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
         let slot = slot_of(path);
         let mut file = private(&slot)?;
@@ -81,18 +81,19 @@ impl Slot {
         file.write_all(&[b' '; Self::BYTES])?;
         match allocated {
             Ok(()) => {}
-            // Until then the space may be only promised.
+            // Without fallocate, the blocks may not be allocated until the data is synced.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.sync_data()?,
             Err(error) => return Err(error.into()),
         }
         Ok(Self { file, slot, path: path.to_path_buf() })
     }
 
-    /// Writes the record; to be repeated when it fails. `synced`: a power cut leaves it in its place or in its slot.
+    /// Writes the record, and can be retried if it fails. If `synced` is set, the record survives a power cut, either
+    /// at its path or in its slot file.
     pub(crate) fn fill<T: Serialize>(&mut self, record: &T, synced: bool) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
         if bytes.len() < Self::BYTES {
-            // Blanks after a record mean nothing.
+            // JSON parsers ignore the trailing spaces.
             bytes.resize(Self::BYTES, b' ');
         }
         match self.write(&bytes, synced) {
@@ -115,7 +116,7 @@ impl Slot {
     }
 }
 
-/// Reads a record whose slot was filled when the power was cut. Only to be called when the writer is gone.
+/// Reads a record from its slot file, where a power cut may have left it. Call this only once the writer has exited.
 pub(crate) fn read_slot<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     read(&slot_of(path))
 }

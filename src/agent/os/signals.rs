@@ -1,10 +1,10 @@
-//! The signals that reach a job: by number through the lease's fifo, or through its supervisor.
+//! Handles the signals that are forwarded to a job, whether sent by number through the lease's FIFO or sent to its
+//! supervisor.
 //!
-//! Invariants
-//! * Only numbers that this kernel names are passed on.
-//! * A job finds every signal at its default, whatever its agent was started to ignore.
+//! # Invariants
 //!
-//! Never here: which process a signal goes to.
+//! * Only known signal numbers are forwarded.
+//! * A job starts with every signal at its default disposition, even if the agent was started with some ignored.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::os::kernel;
 
-/// Signals that can be sent to a job.
+/// The signals that can be sent to a job.
 const SIGNALS: [Signal; 31] = [
     Signal::HUP,
     Signal::INT,
@@ -48,38 +48,40 @@ const SIGNALS: [Signal; 31] = [
     Signal::SYS,
 ];
 
-/// What no handler can be had for, from the kernel or from tokio; nor is there a need: a fault ends a process that
-/// ignores it, and the standard library gives every child the default of the last.
+/// The signals that the kernel or tokio does not let us handle. None of them needs a handler: a fault kills a process
+/// even if it is ignored, and the standard library resets SIGPIPE in every child.
 const UNCATCHABLE: [Signal; 6] = [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
 
-/// The signal with this number.
+/// Returns the signal with this number, or `None` if it is unknown.
 pub(crate) fn known_signal(number: u8) -> Option<Signal> {
     SIGNALS.into_iter().find(|signal| signal.as_raw() == i32::from(number))
 }
 
-/// Has this process catch what it was started to ignore, as everything below `nohup` is. A program goes on ignoring what
-/// its parent ignored and finds at its default what its parent caught, and nothing can run between fork and exec; a job
-/// must not be deaf because its agent is. To be called within a runtime.
+/// Installs handlers for the signals that this process was started with ignored, as happens under `nohup`. Must be
+/// called within a tokio runtime.
+///
+/// A child inherits ignored signals, whereas handled signals revert to their defaults, and we cannot run code between
+/// fork and exec. Without this, a job would ignore the same signals as its agent.
 pub(crate) fn catch_ignored() -> io::Result<()> {
     let status = kernel::text("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
     for number in SIGNALS.into_iter().filter(|signal| !UNCATCHABLE.contains(signal)).map(Signal::as_raw) {
         if ignored & (1 << (number - 1)) != 0 {
-            // The handler stays when the listener is dropped.
+            // The handler stays installed after the listener is dropped.
             drop(signal(SignalKind::from_raw(number))?);
         }
     }
     Ok(())
 }
 
-/// Signals to the supervisor that are meant for the job.
+/// Listens for signals that are sent to the supervisor and should be forwarded to the job.
 pub(crate) struct Signals {
     listened: Vec<(u8, tokio::signal::unix::Signal)>,
 }
 
 impl Signals {
-    /// Listens for those that a host sends to its daemons.
+    /// Starts listening for the signals that a host typically sends to daemons.
     pub(crate) fn listen() -> io::Result<Self> {
         let passed = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
         let listened = passed.into_iter().map(|passed| {
@@ -90,7 +92,7 @@ impl Signals {
         Ok(Self { listened: listened.collect::<io::Result<_>>()? })
     }
 
-    /// The number of the next one.
+    /// Waits for the next signal and returns its number.
     pub(crate) async fn next(&mut self) -> u8 {
         std::future::poll_fn(|context| {
             for (number, signal) in &mut self.listened {

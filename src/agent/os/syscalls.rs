@@ -1,6 +1,4 @@
-//! The two system calls of fresh roots that rustix has no function for.
-//!
-//! Never here: anything that has a safe function elsewhere.
+//! Wrappers for two system calls that fresh roots need and rustix does not provide.
 
 #![expect(unsafe_code, reason = "rustix has neither call; each says why it is sound")]
 
@@ -9,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use rustix::mount::MountAttrFlags;
 
-/// `struct mount_attr` of linux/mount.h.
+/// The kernel's `struct mount_attr`, from linux/mount.h.
 #[repr(C)]
 struct MountAttributes {
     set: u64,
@@ -18,7 +16,8 @@ struct MountAttributes {
     user_namespace: u64,
 }
 
-/// Sets flags of a mount and of all below it. With a user namespace, owners of files appear as if they had been written in it.
+/// Sets flags on a mount and all mounts below it. If `owners` is a user namespace, the mount is also ID-mapped, so that
+/// files appear to have been written in that namespace.
 pub(crate) fn mount_setattr(
     mount: BorrowedFd<'_>,
     flags: MountAttrFlags,
@@ -28,15 +27,15 @@ pub(crate) fn mount_setattr(
     let user_namespace = owners.map_or(0, |owners| owners.as_raw_fd().unsigned_abs().into());
     let attributes = MountAttributes { set: flags.bits().into(), clear: 0, propagation: 0, user_namespace };
     let (at, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of::<MountAttributes>());
-    // SAFETY: the kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
+    // SAFETY: The kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
     done(unsafe {
         libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const attributes, size)
     })
 }
 
-/// Gives this thread a new, empty session keyring. No namespace holds the one that it has inherited, nor the keys in it.
+/// Gives this thread a new, empty session keyring. Namespaces do not isolate the inherited keyring or its keys.
 pub(crate) fn join_new_keyring() -> io::Result<()> {
-    // SAFETY: without a name the kernel reads no memory.
+    // SAFETY: The name is null, so the kernel reads no memory.
     let joined = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
     done(joined).or_else(|error| if error.raw_os_error() == Some(libc::ENOSYS) { Ok(()) } else { Err(error) })
 }

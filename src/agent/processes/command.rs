@@ -1,14 +1,13 @@
-//! A command of the pool's, a hook or a probe, kept on a short lead.
+//! Runs one of a pool's hooks or probes, and kills everything that it leaves behind.
 //!
-//! It runs in a session of its own, in the group and under the mark of the run that needs it. When it ended, ran out of
-//! time or was cancelled, everything in that group or with that mark is killed, before the answer is given: a hook leaves
-//! no daemon, and a hung probe does not pile up.
+//! The command runs in its own session, with the cgroup and environment mark of its cleaning run. Once it exits, times
+//! out or is cancelled, every process in that cgroup or with that mark is killed before the result is returned. A hook
+//! therefore cannot leave a daemon, and hung probes do not accumulate.
 //!
-//! Invariants
-//! * When [`run`] returns, nothing that it started lives, or `left` says how many do.
-//! * Output is read to the end and kept up to a bound, so the command never blocks on it.
+//! # Invariants
 //!
-//! Never here: what its status means.
+//! * When [`run`] returns, no process that it started is alive, or `left` says how many are.
+//! * Output is read to the end, and only a bounded excerpt is kept, so the command never blocks on writing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,31 +28,31 @@ use crate::os::orphans;
 mod limits {
     use std::time::Duration;
 
-    /// Kept of a command's output: its last bytes, where the reason of a failure mostly stands, and as many of the first,
-    /// where a plugin says what it found.
+    /// The number of bytes kept from each end of a command's output. The end usually explains a failure, and the start
+    /// has a plugin's findings.
     pub(super) const OUTPUT: usize = 512;
-    /// What ending the command's processes may take.
+    /// The time allowed for killing the command's processes.
     pub(super) const ENDING: Duration = Duration::from_secs(5);
-    /// Output that is still in the pipe when its writers were killed.
+    /// The time allowed for reading output that is still in the pipe after its writers were killed.
     pub(super) const DRAIN: Duration = Duration::from_millis(200);
 }
 
-/// How a command ended.
+/// The outcome of a hook or probe command.
 #[derive(Debug)]
 pub(crate) struct CommandResult {
-    /// Its status; none if it was killed for its time or was cancelled.
+    /// The exit status, or `None` if the command timed out or was cancelled.
     pub(crate) status: Option<ExitStatus>,
-    /// Its last words.
+    /// The end of the command's standard output, followed by the end of its standard error.
     pub(crate) output: String,
-    /// The beginning of its standard output.
+    /// The start of the command's standard output.
     pub(crate) head: String,
-    /// Processes that it had left behind and that were killed.
+    /// The number of processes that the command left behind and that were killed.
     pub(crate) removed: u64,
-    /// Processes that could not be killed.
+    /// The number of processes that could not be killed.
     pub(crate) left: u64,
 }
 
-/// Runs a command for a run, for at most `timeout`.
+/// Runs a command as part of a cleaning run, for at most `timeout`.
 pub(crate) async fn run(
     command: &[String],
     env: &BTreeMap<String, String>,
@@ -90,7 +89,7 @@ pub(crate) async fn run(
     let kept = sweep(target).await;
     let status = status?;
     if status.is_none() {
-        // Its group and its mark may not have been there yet.
+        // The sweep may have missed the child if it had not yet joined its cgroup or called exec.
         let _ = child.start_kill();
         child.wait().await?;
     }
@@ -107,11 +106,11 @@ pub(crate) async fn run(
     })
 }
 
-/// Kills what is in the run's group or has its mark, and removes the group.
+/// Kills every process that is in the run's cgroup or has its mark, then removes the cgroup.
 async fn sweep(target: &Target) -> Tally {
     let scope = Scope { roots: target.roots.clone(), tokens: target.run..=target.run };
     let swept = tokio::task::spawn_blocking(move || {
-        // Not cancelled with the run: the one that cancels it waits for exactly this.
+        // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
         let control = Control::new(limits::ENDING, &CancellationToken::new());
         let mut tally = Tally::default();
         let ended = strays::end_strays(&scope, &control, &mut tally).and_then(|()| remove_groups(&scope));
@@ -135,7 +134,7 @@ fn remove_groups(scope: &Scope) -> Result<(), StepError> {
     Ok(())
 }
 
-/// What is kept of a stream.
+/// The first and last bytes of an output stream.
 #[derive(Debug, Default)]
 struct OutputExcerpt {
     head: Vec<u8>,
@@ -153,7 +152,7 @@ async fn words(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt
     }
 }
 
-/// Reads to the end; keeps the first and the last bytes.
+/// Reads a pipe to the end, keeping its first and last bytes.
 async fn keep(pipe: Option<impl AsyncRead + Unpin>) -> OutputExcerpt {
     let mut kept = OutputExcerpt::default();
     let Some(mut pipe) = pipe else { return kept };

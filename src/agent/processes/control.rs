@@ -1,12 +1,11 @@
-//! The bounds of a step: its deadline and the token that cancels it.
+//! The deadline and cancellation of a cleaning step.
 //!
-//! Steps are blocking code on threads of their own. They ask [`Control::check`] at every turn of every loop, so that a
-//! cancelled run has ended soon after, and the one that cancelled it can wait for that.
+//! Steps are blocking code that runs on separate threads. They call [`Control::check`] in every loop iteration, so that
+//! a cancelled run stops promptly and the canceller can wait for it.
 //!
-//! Invariants
-//! * No step sleeps otherwise than through [`Control::pause`] and [`Control::await_ends`].
+//! # Invariants
 //!
-//! Never here: what a step does.
+//! * Steps only sleep through [`Control::pause`] and [`Control::await_ends`].
 
 use std::io;
 use std::path::Path;
@@ -20,25 +19,25 @@ use crate::os::process::Id;
 mod limits {
     use std::time::Duration;
 
-    /// A sleeping step looks at its token this often.
+    /// How often a sleeping step checks for cancellation.
     pub(super) const LOOK: Duration = Duration::from_millis(10);
-    /// The longest sleep between two looks at what may change.
+    /// The longest sleep between two polls.
     pub(super) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
-    /// So often a look follows at once on the ends of all that the last one has found. A job that starts processes as fast as
-    /// they end would else have the agent look without a pause.
+    /// How many times a wait may end early because all the awaited processes exited. Without a limit, a job that starts
+    /// processes as fast as they die would make the agent scan in a busy loop.
     pub(super) const AT_ONCE: u32 = 10;
 }
 
-/// Why a step stopped before its end.
+/// The reason that a cleaning step did not finish.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
-    /// Something newer took its place.
+    /// The step was cancelled, for example because a newer assignment replaced it.
     #[error("cancelled")]
     Cancelled,
-    /// Its time is over.
+    /// The step's deadline passed.
     #[error("out of time")]
     TimedOut,
-    /// The system says no.
+    /// An operating system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -55,7 +54,7 @@ pub(crate) fn log_and_continue(result: Result<(), StepError>, action: &str, path
     }
 }
 
-/// A step's bounds.
+/// The deadline and cancellation token of a cleaning step.
 #[derive(Debug, Clone)]
 pub(crate) struct Control {
     deadline: Instant,
@@ -63,13 +62,13 @@ pub(crate) struct Control {
 }
 
 impl Control {
-    /// Bounds that end in `timeout`.
+    /// Creates a control whose deadline is `timeout` from now.
     pub(crate) fn new(timeout: Duration, cancel: &CancellationToken) -> Self {
         let far = Duration::from_secs(365 * 24 * 3600);
         Self { deadline: Instant::now() + timeout.min(far), cancel: cancel.clone() }
     }
 
-    /// Whether to go on.
+    /// Fails if the step has been cancelled or has passed its deadline.
     pub(crate) fn check(&self) -> Result<(), StepError> {
         match (self.cancel.is_cancelled(), Instant::now() >= self.deadline) {
             (true, _) => Err(StepError::Cancelled),
@@ -78,7 +77,7 @@ impl Control {
         }
     }
 
-    /// Sleeps this long, or until the bounds are reached.
+    /// Sleeps for `time`, failing early if the step is cancelled or times out.
     pub(crate) fn pause(&self, time: Duration) -> Result<(), StepError> {
         let until = Instant::now() + time;
         loop {
@@ -91,8 +90,8 @@ impl Control {
         }
     }
 
-    /// Sleeps until all of these processes have ended, but no longer than a look at others may wait, or until the bounds are
-    /// reached. False: not all have ended.
+    /// Waits for all of these processes to exit, for at most one poll interval. Returns `false` if some are still
+    /// running, and fails if the step is cancelled or times out.
     fn await_ends(&self, ids: &[Id]) -> Result<bool, StepError> {
         let until = Instant::now() + limits::BETWEEN_LOOKS;
         loop {
@@ -107,39 +106,39 @@ impl Control {
         }
     }
 
-    /// Time until the deadline.
+    /// Returns the time remaining until the deadline.
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// The token.
+    /// Returns the step's cancellation token.
     pub(crate) fn token(&self) -> &CancellationToken {
         &self.cancel
     }
 }
 
-/// Sleeps that begin short and grow, for waiting on what mostly happens at once.
+/// An exponential backoff for polling a condition that usually becomes true almost immediately.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     next: Duration,
-    /// Sleeps that ended early.
+    /// The number of waits that ended early because the awaited processes exited.
     early: u32,
 }
 
 impl Backoff {
-    /// Begins anew.
+    /// Creates a backoff that starts with the shortest delay.
     pub(crate) fn new() -> Self {
         Self { next: Duration::from_micros(500), early: 0 }
     }
 
-    /// One sleep.
+    /// Sleeps for the current delay and doubles the next one.
     pub(crate) fn wait(&mut self, control: &Control) -> Result<(), StepError> {
         let time = self.next;
         self.next = (time * 2).min(limits::BETWEEN_LOOKS);
         control.pause(time)
     }
 
-    /// One sleep, which the ends of these processes end. `by_handle`: the kernel has pidfds.
+    /// Sleeps once, waking early if all of these processes exit. Set `use_pidfd` if the kernel supports pidfds.
     pub(crate) fn wait_for(&mut self, ids: &[Id], by_handle: bool, control: &Control) -> Result<(), StepError> {
         if !by_handle || ids.is_empty() || self.early >= limits::AT_ONCE {
             return self.wait(control);

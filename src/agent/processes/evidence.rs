@@ -1,26 +1,25 @@
-//! What a step saw, in few bytes.
+//! Collects a short summary of what a cleaning step observed, for its receipt.
 //!
-//! Invariants
-//! * At most 1 KiB, sorted by word, cut at a character with the count of what was left out.
+//! # Invariants
 //!
-//! Never here: judging it.
+//! * The text is at most 1 KiB and is sorted by keyword. Longer text is cut at a character boundary and ends in `...`.
 
 use std::collections::BTreeMap;
 
-/// Bytes of one step's evidence in the receipt.
+/// The maximum size of one step's evidence in a receipt.
 pub(crate) const EVIDENCE_BYTES: usize = 1024;
 
 mod limits {
-    /// Examples kept per word; the count goes on.
+    /// The maximum number of examples kept per keyword. Further occurrences are only counted.
     pub(super) const EXAMPLES: usize = 6;
-    /// Bytes of one example.
+    /// The maximum length of one example, in bytes.
     pub(super) const EXAMPLE: usize = 120;
 }
 
-/// Words with counts and examples.
+/// A cleaning step's observations, as keywords with counts and examples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Evidence {
-    /// What stands before them, in plain words.
+    /// An optional sentence that is shown before the keywords.
     sentence: String,
     words: BTreeMap<String, Observation>,
 }
@@ -32,14 +31,14 @@ struct Observation {
 }
 
 impl Evidence {
-    /// Counts a word; zero leaves no trace.
+    /// Adds `count` to a keyword's total. A count of zero records nothing.
     pub(crate) fn count(&mut self, word: &str, count: u64) {
         if count > 0 {
             self.words.entry(word.to_owned()).or_default().count += count;
         }
     }
 
-    /// Counts a word once, with an example.
+    /// Counts one occurrence of a keyword, with an example.
     pub(crate) fn note(&mut self, word: &str, example: impl Into<String>) {
         let seen = self.words.entry(word.to_owned()).or_default();
         seen.count += 1;
@@ -49,12 +48,12 @@ impl Evidence {
         }
     }
 
-    /// Says one thing in plain words, in place of what was said before.
+    /// Sets the summary sentence, replacing any previous one.
     pub(crate) fn say(&mut self, sentence: String) {
         self.sentence = sentence;
     }
 
-    /// Adds what another saw.
+    /// Adds the observations in `other` to these.
     pub(crate) fn merge(&mut self, other: Evidence) {
         if !other.sentence.is_empty() {
             self.sentence = other.sentence;
@@ -67,7 +66,7 @@ impl Evidence {
         }
     }
 
-    /// `word=count [example, example]; ...`
+    /// Formats the evidence as `keyword=count [example, example]; ...`.
     pub(crate) fn text(&self) -> String {
         let words = self.words.iter().map(|(word, seen)| match seen.examples.as_slice() {
             [] => format!("{word}={}", seen.count),
@@ -83,20 +82,20 @@ impl Evidence {
     }
 }
 
-/// What a step did so far.
+/// A cleaning step's results so far.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
-    /// What was seen.
+    /// The step's observations.
     pub(crate) evidence: Evidence,
-    /// Things that were removed: processes, mounts, files.
+    /// The number of processes, mounts or files that the step removed.
     pub(crate) removed: u64,
-    /// Things that are left.
+    /// The number of items that could not be removed.
     pub(crate) left: u64,
-    /// Whether other workers of this agent may have left something that was found.
+    /// Whether another of this agent's workers may be responsible for something that the step found.
     pub(crate) shared: bool,
 }
 
-/// The longest beginning of `text` that has at most `bytes` bytes.
+/// Truncates `text` to at most `bytes` bytes, at a character boundary.
 pub(crate) fn cut(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }

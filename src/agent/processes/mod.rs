@@ -1,9 +1,7 @@
-//! The processes of leases: found by every kind of proof, and ended.
+//! Finds and kills the processes of leases.
 //!
-//! Commands of a pool's, hooks and probes, run here too, since what they leave is found and ended in the same way. The
-//! bounds and the evidence of a step are those of all steps.
-//!
-//! Never here: files; the order of steps.
+//! A pool's hooks and probes also run here, because their leftovers are found and killed in the same way. The types for
+//! deadlines and evidence are shared by all cleaning steps.
 
 pub(crate) mod command;
 mod control;

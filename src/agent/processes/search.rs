@@ -1,27 +1,32 @@
-//! Which processes belong to leases that are over.
+//! Finds the processes that belong to leases that have ended.
 //!
-//! Six kinds of proof, strongest first: the lease's group; descent from its supervisor, which adopts all its orphans; being
-//! an orphan of a supervisor that was killed, which the agent has adopted; the lease's mark in the environment that the
-//! process was started with, unless its user is another worker's, whose jobs may write there what they like; the user that
-//! only the worker's jobs have; a cwd, root, executable or file open for writing in the lease's folders, by a process
-//! that is younger than the lease. An older process in the lease's folders is a bystander: counted, not touched.
+//! There are six kinds of proof, strongest first:
 //!
-//! A process that ends during a scan may have left a child that the scan does not show. Where that can have been one of the
-//! scope's (an orphan's parent says nothing about it), the scan proves nothing and is not `sure`. On a host where processes
-//! fork without end no scan ever would be. A job with a user of the worker's own cannot leave its group, which says for sure
-//! whether it is empty; and what else that user has is ended at once (see `sandbox::sweep`). After that a scan that shows
-//! none of the user's processes is sure.
+//! 1. The process is in the lease's cgroup.
+//! 2. It descends from the lease's supervisor, which adopts all the job's orphans.
+//! 3. It is an orphan that the agent adopted from a killed supervisor.
+//! 4. Its initial environment has the lease's *mark*. This is ignored if it runs as another worker's user, whose jobs
+//!    can forge a mark.
+//! 5. It runs as the user that only this worker's jobs have.
+//! 6. It is newer than the lease, and its cwd, root, executable or a file open for writing is in the lease's
+//!    directories. An older process in those directories is a *bystander*, which is counted but left alone.
 //!
-//! Most processes of a host were there long before the lease. That one of them has no mark is found out once: a mark is there
-//! from the beginning, since nothing is started for a worker while its processes are searched for. Nor can it come from a job
-//! that began later. So it is only looked at as a bystander. Those whose marks could not be read are tried again each time: an
-//! agent that is not root meets many, and a host may have some that not even root may read.
+//! A process that exits during a scan may leave a child that the scan misses. If that child could belong to the scope
+//! (an orphan's parent reveals nothing), the scan is inconclusive and not `sure`. On a host that forks constantly, no
+//! scan would ever be sure. However, a job with a dedicated user cannot leave its cgroup, which reliably reports
+//! whether it is empty, and that user's other processes can be killed atomically (see `sandbox::sweep`). After that, a
+//! scan that shows none of the user's processes is sure.
 //!
-//! Invariants
-//! * Nothing of a token above the scope's is ever among them, nor this process, its ancestors, or a kernel thread.
-//! * What could not be read is counted.
+//! Most of a host's processes are much older than the lease, and each is checked for a mark only once. A process has
+//! its mark from the start, because nothing is started for a worker during a search, and it cannot descend from a job
+//! that started later. An old, unmarked process is therefore only checked as a bystander. Processes whose environments
+//! could not be read are retried on every scan: a non-root agent sees many, and some are unreadable even to root.
 //!
-//! Never here: signals.
+//! # Invariants
+//!
+//! * The results never include a process of a later token than the scope's, this process, its ancestors or a kernel
+//!   thread.
+//! * Unreadable processes are counted.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -39,92 +44,96 @@ use crate::sandbox::root::ROOT;
 use crate::supervisor;
 use crate::supervisor::{SupervisorRecord, executions, finished};
 
-/// By what a worker's marks begin with: who has none of them.
+/// The processes known to have none of a worker's marks, keyed by the worker's mark prefix.
 static UNMARKED: Mutex<BTreeMap<Vec<u8>, Unmarked>> = Mutex::new(BTreeMap::new());
 
-/// What a whole scan has shown of a worker's marks.
+/// The processes that a complete scan showed to have none of a worker's marks.
 #[derive(Debug, Clone, Default)]
 struct Unmarked {
-    /// Who began before that time has none of them.
+    /// Processes that started before this time have none of the worker's marks.
     before: u64,
-    /// But for these, who could not be read.
+    /// The exceptions: older processes whose environments could not be read.
     unread: HashSet<Id>,
 }
 
-/// The leases (and runs) of a worker by their tokens.
+/// A range of one worker's leases and cleaning runs, selected by their tokens.
 #[derive(Debug, Clone)]
 pub(crate) struct Scope {
-    /// Whose.
+    /// The worker's paths.
     pub(crate) roots: Roots,
-    /// Which of them.
+    /// The lease epochs and cleaning run tokens to include.
     pub(crate) tokens: RangeInclusive<u64>,
 }
 
-/// What was found.
+/// The result of searching for a scope's processes.
 #[derive(Debug, Default)]
 pub(crate) struct ProcessScan {
-    /// Living processes that belong to the scope, with the proof.
+    /// The live processes that belong to the scope, each with the kind of proof.
     pub(crate) processes: Vec<(Process, &'static str)>,
-    /// Supervisors of the scope that live.
+    /// The scope's supervisors that are still alive.
     pub(crate) supervisors: Vec<Id>,
-    /// Older processes that only look in.
+    /// Processes that predate the lease but have their working directory in it.
     pub(crate) bystanders: Vec<Process>,
-    /// Supervisors that were killed, of jobs that only descent ties to their lease, and whose orphans went elsewhere.
+    /// Killed supervisors whose orphans went to another process. Their jobs could only be identified by ancestry, so
+    /// some processes may remain.
     pub(crate) unknown_orphans: Vec<String>,
-    /// Processes whose environment or files could not be read.
+    /// The number of processes whose environment or files could not be read.
     pub(crate) unreadable: u64,
-    /// Whether all processes that lived at one moment were looked at: only then does an empty result prove anything.
+    /// Whether the scan covered every process alive at one instant. Only then does an empty result prove that none is
+    /// left.
     pub(crate) sure: bool,
-    /// The user that all of the scope's jobs had, and no other process has: a scan after its processes were ended is sure.
+    /// The dedicated user of all the scope's jobs, if any. A scan made after killing all of this user's processes is
+    /// conclusive.
     pub(crate) user: Option<u32>,
-    /// When the newest process began, if all were listed, and none had a mark of the worker's beyond the scope.
+    /// The start time of the newest process. This is only set if the listing was complete and no process had one of the
+    /// worker's marks from outside the scope.
     newest: Option<u64>,
-    /// Those whose marks could not be read.
+    /// The processes whose environments could not be checked for a mark.
     unread: HashSet<Id>,
 }
 
 impl ProcessScan {
-    /// Whether no process is left, for sure.
+    /// Returns `true` if the scan proves that none of the scope's processes is left.
     pub(crate) fn proves_empty(&self) -> bool {
         self.sure && self.processes.is_empty() && self.supervisors.is_empty()
     }
 }
 
 impl Scope {
-    /// The groups of the scope that exist.
+    /// Returns the scope's existing cgroups.
     pub(crate) fn groups(&self) -> io::Result<Vec<Cgroup>> {
         let groups = self.roots.groups()?.into_iter();
         Ok(groups.filter(|(token, _)| self.tokens.contains(token)).map(|(_, group)| group).collect())
     }
 
-    /// Epochs of the scope that have a folder.
+    /// Returns the scope's epochs that have a lease directory.
     pub(crate) fn epochs(&self) -> io::Result<Vec<u64>> {
         Ok(self.roots.epochs()?.into_iter().filter(|epoch| self.tokens.contains(epoch)).collect())
     }
 
-    /// All executions of these leases.
+    /// Returns all executions of the scope's leases.
     pub(super) fn executions(&self) -> io::Result<Vec<LeasePaths>> {
         let leases = self.epochs()?.into_iter().map(|epoch| self.roots.lease(epoch));
         Ok(leases.flat_map(|lease| executions::all(&lease)).collect())
     }
 
-    /// By group and by descent: cheap, and all there is for most jobs.
+    /// Scans by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
     pub(crate) fn family(&self) -> io::Result<ProcessScan> {
         Search::of_family(self)?.family()
     }
 
-    /// By every kind of proof.
+    /// Scans using every kind of proof.
     pub(crate) fn everyone(&self) -> io::Result<ProcessScan> {
         Search::new(self)?.everyone(false)
     }
 
-    /// The same, and who only looks in.
+    /// Scans using every kind of proof, and also lists bystanders.
     pub(crate) fn everyone_and_bystanders(&self) -> io::Result<ProcessScan> {
         Search::new(self)?.everyone(true)
     }
 
-    /// The same, after a scan that found none. Where the worker's jobs have a user of their own, a process that was
-    /// missed has it, and the kernel says whether any has.
+    /// Confirms an empty scan with a second one. If the worker's jobs have a dedicated user, any missed process would
+    /// have that user, so asking the kernel about it is enough.
     pub(crate) fn anyone_again(&self) -> io::Result<ProcessScan> {
         match self.roots.uid() {
             Some(uid) if process::is_unused_user(uid) => Ok(ProcessScan { sure: true, ..ProcessScan::default() }),
@@ -132,22 +141,22 @@ impl Scope {
         }
     }
 
-    /// The same as [`Self::everyone`], after all that [`ProcessScan::user`] had was ended.
+    /// Like [`Self::everyone`], for use after all processes of [`ProcessScan::user`] have been killed.
     pub(crate) fn everyone_after_a_sweep(&self) -> io::Result<ProcessScan> {
         let mut found = Search::new(self)?.everyone(false)?;
         found.sure |= found.user.is_some();
         Ok(found)
     }
 
-    /// Notes that after this scan, which left nobody, the marks of the same processes need not be read again.
+    /// Records, after a conclusively empty scan, that the scanned processes need not be checked for marks again.
     pub(super) fn remember(&self, found: &ProcessScan) {
         if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_empty(), found.newest) {
             UNMARKED.lock().insert(self.roots.mark_prefix(), Unmarked { before: newest, unread: found.unread.clone() });
         }
     }
 
-    /// All processes; only named are those that are known not to belong to these leases. While anybody has the worker's user, it
-    /// may be whoever.
+    /// Lists all processes, returning only IDs for those known not to belong to these leases. While any process has the
+    /// worker's user, every process is read in full.
     fn listing(&self, records: &[SupervisorRecord]) -> io::Result<Listing> {
         if self.roots.uid().is_some_and(|uid| !process::is_unused_user(uid)) {
             return process::all();
@@ -163,17 +172,17 @@ impl Scope {
         Ok(listing)
     }
 
-    /// The user that only the jobs of these leases have.
+    /// Returns the worker's dedicated user, if all of these leases' jobs ran as it.
     fn user(&self, records: &[SupervisorRecord]) -> Option<u32> {
         self.roots.uid().filter(|uid| records.iter().all(|record| record.uid == Some(*uid)))
     }
 
-    /// Records of the leases that were taken on in this boot.
+    /// Returns the supervisor records of the scope's executions that started in this boot.
     fn records(&self) -> io::Result<Vec<SupervisorRecord>> {
         let boot = process::boot_id()?;
         let mut found = Vec::new();
         for execution in self.executions()? {
-            // A record that cannot be read leaves the other kinds of proof.
+            // Skip an unreadable record, since the other kinds of proof still apply.
             let record = supervisor::supervisor_record(&execution).ok().flatten();
             found.extend(record.filter(|record| record.boot_id == boot));
         }
@@ -181,7 +190,7 @@ impl Scope {
     }
 }
 
-/// One look at the whole host.
+/// The state of one scan of the host's processes.
 struct Search<'a> {
     scope: &'a Scope,
     all: Vec<Process>,
@@ -189,25 +198,25 @@ struct Search<'a> {
     records: Vec<SupervisorRecord>,
     found: ProcessScan,
     seen: HashSet<Id>,
-    /// Who began before the lease, and is known to have nothing to do with the worker.
+    /// Processes that predate the lease and are known to be unrelated to the worker.
     older: Vec<Id>,
-    /// Those that another worker's jobs are started and watched by.
+    /// Processes that start or supervise another worker's jobs.
     anothers: HashSet<Id>,
 }
 
 impl<'a> Search<'a> {
     fn new(scope: &'a Scope) -> io::Result<Self> {
         let records = scope.records()?;
-        // Read after the records: a process that these speak of is then in the list, or gone.
+        // List processes after reading the records, so that any process in a record is either listed or already gone.
         let listing = scope.listing(&records)?;
         Ok(Self::among(scope, records, listing, &process::ancestry()?))
     }
 
-    /// Where no process can leave the groups, those outside need no look.
+    /// Prepares a scan by cgroup and ancestry. If no process can leave its cgroup, the rest of the host is not listed.
     fn of_family(scope: &'a Scope) -> io::Result<Self> {
         let records = scope.records()?;
         let line = process::ancestry()?;
-        // The caller empties and removes the groups, and no process of the family is elsewhere.
+        // The caller empties and removes the cgroups, and none of the job's processes can be outside them.
         if scope.user(&records).is_none() || !records.iter().all(|record| record.grouped) {
             return Ok(Self::among(scope, records, process::all()?, &line));
         }
@@ -218,7 +227,7 @@ impl<'a> Search<'a> {
         Ok(Self::among(scope, records, Listing { processes, older: Vec::new(), settled: true }, &line))
     }
 
-    /// `line`: this process and those it descends from.
+    /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
     fn among(scope: &'a Scope, records: Vec<SupervisorRecord>, listing: Listing, line: &[Process]) -> Self {
         let Listing { processes: all, older, settled } = listing;
         let spared = process::ancestors_in(line);
@@ -252,17 +261,18 @@ impl<'a> Search<'a> {
     fn look_at_supervisors(&mut self) {
         let living: HashSet<Id> =
             self.all.iter().filter(|process| process.is_alive()).map(|process| process.id).collect();
-        // The first process of namespaces ends by itself too, when the last one in them did.
+        // A sandbox's init process counts as a supervisor, because it too exits once the job's last process has.
         let ours = self.records.iter().flat_map(|record| [Some(record.supervisor), record.init]).flatten();
         self.found.supervisors.extend(ours.filter(|id| living.contains(id)));
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    /// `spares_roots`: of a fresh root only the job counts, by descent. Its network and its daemons serve the job to the end.
+    /// Adds the processes in the scope's cgroups. If `spares_roots` is set, only the job's descendants count in a fresh
+    /// root, because its network and daemons must serve the job until it ends.
     fn look_at_groups(&mut self, spares_roots: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
-            // Mostly the job is over, and one file says so of all groups below.
+            // Usually the job has ended, and one file confirms that for the whole cgroup subtree.
             if group.populated()? {
                 groups.push(group);
             }
@@ -299,13 +309,14 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A supervisor that was killed had taken in its job's orphans, who are the agent's children now, if it was this agent
-    /// that had started it.
+    /// Adds the orphans of killed supervisors. They are now this agent's children, provided that this agent started the
+    /// supervisor.
     fn look_at_orphans(&mut self) {
         let roots = &self.scope.roots;
         let me = process::own().ok();
         let (mut ours, mut unknown_orphans) = (false, Vec::new());
-        // A group or a user of its own shows all processes of a job; in namespaces none outlives the supervisor.
+        // A cgroup or a dedicated user already identifies all of a job's processes, and in namespaces none outlives the
+        // supervisor.
         let by_descent = |record: &&SupervisorRecord| !record.grouped && record.init.is_none() && roots.uid().is_none();
         for record in self.records.iter().filter(by_descent) {
             let execution = roots.lease(record.epoch).execution(record.execution.as_deref());
@@ -319,7 +330,7 @@ impl<'a> Search<'a> {
         self.found.unknown_orphans = unknown_orphans;
         let (mark, own_mark) = (format!("{MARK}=").into_bytes(), roots.mark_prefix());
         for orphan in orphans::orphans(&self.all).filter(|_| ours).unwrap_or_default() {
-            // One that says whose it is, and is another's, is that one's.
+            // Leave an orphan alone if its mark says that it belongs to another worker.
             let of_another = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
                 && !matches!(process::environment_entry(orphan.id.pid, &own_mark), Ok(Some(_)));
             if !of_another {
@@ -328,8 +339,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// What a supervisor has taken in is its child, whether or not the record still says that it is one: it may have been
-    /// found by its mark alone.
+    /// Adds the descendants of the processes found so far. This covers the children of a supervisor that has no record
+    /// and was only found by its mark.
     fn look_at_descent_of_found(&mut self) {
         let roots: Vec<Id> = self.found.processes.iter().map(|(process, _)| process.id).collect();
         let descendants = process::descendants(&self.all, &roots);
@@ -340,7 +351,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The users of each process, where the worker has one of its own and anybody has it.
+    /// Returns each process's user IDs. The map is empty unless the worker has a dedicated user that some process runs
+    /// as.
     fn users(&mut self) -> HashMap<Id, Vec<u32>> {
         if self.scope.roots.uid().is_none_or(process::is_unused_user) {
             return HashMap::new();
@@ -358,7 +370,7 @@ impl<'a> Search<'a> {
     fn look_at_marks(&mut self) {
         let roots = &self.scope.roots;
         let (prefix, any_mark) = (roots.mark_prefix(), format!("{MARK}=").into_bytes());
-        // A lease's own are the worker's or, as its supervisor and hooks, the agent's.
+        // Trust marks only on processes of the worker's user or the agent's, which runs supervisors and hooks.
         let believed = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
         for process in self.all.clone() {
             let pid = process.id.pid;
@@ -377,7 +389,7 @@ impl<'a> Search<'a> {
                             self.found.newest = None;
                         }
                     }
-                    // A job could say so, too, and is known by its user.
+                    // A job could forge another worker's mark, but its user still identifies it.
                     None if roots.uid().is_some() && environment.entry(&any_mark).is_some() => {
                         self.anothers.insert(process.id);
                     }
@@ -391,7 +403,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Where the worker has a user of its own, whatever that user has is a job's; of which one it does not say.
+    /// Adds the processes of the worker's dedicated user. The user does not say which lease a process is from, so this
+    /// only applies if the scope covers all of them.
     fn look_at_users(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
         let tokens = &self.scope.tokens;
@@ -407,11 +420,11 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// One that is older than the lease is no leftover. What it has open is not looked at: on a host with much to do
-    /// that takes longer than the rest of a return.
+    /// Adds processes that are newer than a lease and use its directories. Older processes are not leftovers, and their
+    /// open files are not inspected, because on a busy host that would take longer than the rest of the return.
     fn look_at_ties(&mut self, bystanders: bool) {
         let mut records = std::mem::take(&mut self.records);
-        // A lease is as old as its first execution.
+        // A lease's age is that of its first execution.
         records.sort_unstable_by_key(|record| (record.epoch, record.supervisor.start));
         records.dedup_by_key(|record| record.epoch);
         for record in records {
@@ -442,8 +455,11 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether those orphans that were judged innocent live on after they were looked at. A child of a living innocent is
-    /// innocent itself. One that init, or who else takes orphans in, has for a parent may come from anywhere.
+    /// Returns `true` if every orphan that was classified as unrelated is still alive, so that it cannot have left an
+    /// unseen child by exiting.
+    ///
+    /// The child of a live, unrelated process is itself unrelated. A child of init or another subreaper could have come
+    /// from anywhere.
     fn all_stayed(&self) -> bool {
         let own = rustix::process::getpid().as_raw_nonzero().get();
         let takes_orphans = |pid: process::Pid| pid <= 1 || (pid != own && self.spared.contains(&pid));

@@ -1,20 +1,22 @@
-//! Ending what leases started: TERM, grace, KILL, and nothing left.
+//! Stops the processes of leases: SIGTERM, a grace period, SIGKILL, and a check that none is left.
 //!
-//! First every lease of the scope is closed, so that nothing new begins. TERM (and CONT, for those that are stopped) goes
-//! to the job's processes, not to the supervisor, which is to record how the job ended; commands at a terminal get HUP before.
-//! What is left after the grace is killed, group by group where there are groups. The supervisor then ends by itself; if it
-//! does not, it is killed too. What else is in a fresh root is killed with its group, once the job has ended.
+//! Every lease in the scope is first closed, so that nothing new starts. SIGTERM (and SIGCONT, for stopped processes)
+//! goes to the job's processes but not to the supervisor, which must record how the job ended. Commands at a terminal
+//! get SIGHUP first. Whatever remains after the grace period is killed, by cgroup where possible. The supervisor should
+//! then exit by itself, and is killed if it does not. Other processes in a fresh root are killed with its cgroup once
+//! the job has ended.
 //!
 //! ```text
-//! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> groups removed ──> observed: none
+//! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> cgroups removed ──> observed: none
 //! ```
 //!
-//! Invariants
-//! * Each process gets TERM once, also one that appeared during the grace.
-//! * "Stopped" is said only of a scope that was looked at twice after the last signal, and had no living process. Where the jobs
-//!   had a user of their own, the second look is the kernel's answer that no process has that user.
+//! # Invariants
 //!
-//! Never here: strays that left the group and the tree; see `strays`.
+//! * Each process gets SIGTERM once, including one that appears during the grace period.
+//! * A scope only counts as stopped once two scans after the last signal have found no live process. If the jobs had a
+//!   dedicated user, the second scan is replaced by the kernel's confirmation that no process has that user.
+//!
+//! Processes that left both the cgroup and the process tree are handled in `strays`.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -38,22 +40,23 @@ use crate::{failpoint, supervisor};
 pub(super) mod limits {
     use std::time::Duration;
 
-    /// What a supervisor may take to record an end whose processes are gone: one sync.
+    /// The time allowed for a supervisor to record a job's exit once its processes are gone, which takes one sync.
     pub(super) const RECORDING: Duration = Duration::from_millis(1500);
-    /// What a supervisor may take to take a job on, while it keeps the lease's folder locked.
+    /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
     pub(super) const CLAIMING: Duration = Duration::from_millis(1500);
-    /// What ending a lease may take beyond the grace.
+    /// The time allowed for stopping a lease, in addition to the grace period.
     pub(super) const AFTER_GRACE: Duration = Duration::from_secs(10);
-    /// Scans in a row that must find no process before the job counts as stopped: one scan may miss a process that forks.
+    /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
+    /// that is forking.
     pub(in super::super) const LOOKS: u32 = 2;
 }
 
-/// Ends all leases of the scope. `ended` says at any time what was done so far.
+/// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
 pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
     let mut stopping = Termination::new(scope, control, ended);
     stopping.forbid()?;
     let _mounts = stopping.hold_roots()?;
-    // Mostly the job is over when its lease is, and nobody is left to be asked.
+    // Usually the job has exited before its lease ends, and there is nothing to signal.
     let mut found = stopping.look()?;
     if !found.proves_empty() {
         stopping.thaw_and_hang_up()?;
@@ -66,9 +69,9 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
     stopping.observe(found)
 }
 
-/// Ends one lease's processes, without cleaning up after them. True: observed that none is left.
+/// Stops one lease's processes without cleaning up after them. Returns `true` if none was observed to be left.
 ///
-/// Nothing is started for the lease afterwards. To break it off, cancel the token and await it.
+/// Nothing can be started under the lease afterwards. To abort, cancel the token and await the future.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
     let scope = scope_of(lease)?;
     let control = Control::new(grace + limits::AFTER_GRACE, cancel);
@@ -115,21 +118,22 @@ pub(crate) fn end_job_processes(
     }
 }
 
-/// Returns the scope of one lease, including the root that was made ahead for it.
+/// Returns the scope of one lease, including the fresh root that was prepared for it in advance.
 fn scope_of(lease: &LeasePaths) -> io::Result<Scope> {
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
     let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
     Ok(Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
-/// Mount namespaces that are closed beside the return: to unmount takes as long as the job has touched files.
+/// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
+/// job touched, and should not delay the return.
 struct HeldMounts(Vec<File>);
 
 impl Drop for HeldMounts {
     fn drop(&mut self) {
         let held = std::mem::take(&mut self.0);
         if !held.is_empty() {
-            // Without a thread they are closed here.
+            // If the thread cannot be spawned, the namespaces are closed here instead.
             let _ = std::thread::Builder::new().spawn(move || drop(held));
         }
     }
@@ -139,11 +143,11 @@ struct Termination<'a> {
     scope: &'a Scope,
     control: &'a Control,
     ended: &'a mut Tally,
-    /// Those that got TERM.
+    /// The processes that have been sent SIGTERM.
     terminated: HashSet<Id>,
-    /// Those that were killed, one by one or with their group.
+    /// The processes that have been killed, individually or with their cgroup.
     killed: HashSet<Id>,
-    /// Those that were found at all, supervisors left out.
+    /// Every process found so far, excluding supervisors.
     met: HashSet<Id>,
 }
 
@@ -184,8 +188,10 @@ impl<'a> Termination<'a> {
         Ok(())
     }
 
-    /// Closes the leases. Whoever keeps one of them locked is ended first: a job that sees its lease's folder, or a supervisor that
-    /// was stopped while it took a job on. That one may not be on record yet.
+    /// Closes the leases, so that no new command can start.
+    ///
+    /// If a lease stays locked, its processes are killed first. The lock holder may be a job that can see its lease's
+    /// directory, or a supervisor that was suspended while claiming a job and may have no record yet.
     fn forbid(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
@@ -206,8 +212,8 @@ impl<'a> Termination<'a> {
         Ok(())
     }
 
-    /// Keeps the mounts of the leases' fresh roots beyond their processes. Those that are being made are killed: a supervisor
-    /// may wait for them.
+    /// Holds the mount namespaces of the leases' fresh roots open, so that they outlive their processes. Kills roots
+    /// that are still being created, because a supervisor may be waiting for them.
     fn hold_roots(&self) -> io::Result<HeldMounts> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
@@ -224,7 +230,7 @@ impl<'a> Termination<'a> {
         Ok(held)
     }
 
-    /// TERM and CONT, and patience. Gives the last look, as the following ones do.
+    /// Sends SIGTERM and SIGCONT, then waits up to `grace` for the processes to exit. Returns the last scan.
     fn ask(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
         let until = Instant::now() + grace;
         let mut backoff = Backoff::new();
@@ -238,7 +244,7 @@ impl<'a> Termination<'a> {
         }
     }
 
-    /// KILL until none of the job's processes is left.
+    /// Sends SIGKILL until none of the job's processes is left. Returns the last scan.
     fn kill(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
         let at_once = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
@@ -255,7 +261,8 @@ impl<'a> Termination<'a> {
         }
     }
 
-    /// A supervisor ends once it has no child; one that does not is killed with its group. Gives the last look.
+    /// Waits for the supervisors to exit, which they do once they have no children, and kills any that take too long.
+    /// Returns the last scan.
     fn wait_for_supervisors(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
         let at_once = self.scope.roots.host().capabilities().cgroup_kill;
         let until = Instant::now() + limits::RECORDING;
@@ -281,7 +288,8 @@ impl<'a> Termination<'a> {
         }
     }
 
-    /// The post-condition: groups empty and removed, no process descends from a supervisor. `found`: the look after the last signal.
+    /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `found` is the
+    /// scan made after the last signal.
     fn observe(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
         let at_once = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
@@ -293,12 +301,12 @@ impl<'a> Termination<'a> {
                     group.kill(at_once)?;
                     empty = false;
                 } else if group.remove().is_err() {
-                    // A process entered between the two looks, or is not quite gone yet.
+                    // A process joined the cgroup after the check, or has not finished exiting.
                     empty = false;
                 }
             }
             looks = match empty {
-                // Neither in a group nor elsewhere: nobody can have been missed.
+                // No process has the job's user, inside or outside the cgroups, so none can have been missed.
                 true if found.user.is_some_and(process::is_unused_user) => limits::LOOKS,
                 true => looks + 1,
                 false => 0,
@@ -311,7 +319,7 @@ impl<'a> Termination<'a> {
         }
     }
 
-    /// Waits until the processes that were found have ended, but not for long: they may have started others.
+    /// Waits for the scanned processes to exit, but only briefly, because they may have started others.
     fn wait_for_processes(&self, found: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
         let ids: Vec<Id> = found.processes.iter().map(|(process, _)| process.id).collect();
         backoff.wait_for(&ids, self.by_handle(), self.control)
@@ -335,10 +343,10 @@ impl<'a> Termination<'a> {
     }
 }
 
-/// Kills a process; where it was gone before the signal came, what it may have forked meanwhile, by its process group.
+/// Kills a process. If it exited before the signal, kills its process group to catch any child that it forked.
 ///
-/// A lease's processes are in sessions of the lease's own, which no other process can enter, and so are their groups. That
-/// holds for those that come from the lease by descent, not for one that only has a file open in its folder.
+/// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
+/// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
 pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
     let hit = send(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
@@ -348,7 +356,7 @@ pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut
     Ok(())
 }
 
-/// Records for a supervisor that is about to be killed that no process was left below it.
+/// Records, on behalf of a supervisor that is about to be killed, that it had no descendants left.
 pub(super) fn record_end_of(scope: &Scope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
@@ -357,7 +365,8 @@ pub(super) fn record_end_of(scope: &Scope, supervisor: Id) {
     }
 }
 
-/// Sends a signal; what must not be signalled is noted, not an error: the post-condition will tell.
+/// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the evidence, since the
+/// final check reports any survivor.
 pub(super) fn send(scope: &Scope, id: Id, signal: Signal, evidence: &mut Evidence) -> Result<bool, StepError> {
     match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
         Ok(sent) => Ok(sent),

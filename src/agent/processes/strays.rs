@@ -1,17 +1,19 @@
-//! Leftover processes, wherever they went: found by every kind of proof, and killed.
+//! Finds and kills a lease's stray processes, using every kind of proof.
 //!
-//! A daemon that forked twice and began its own session is still in the lease's group, or below its supervisor. One that
-//! left both (moved itself to another group, or survived the supervisor) still has the lease's mark, a file open in its
-//! folder, or the agent for a parent. Where a supervisor was killed and its orphans went elsewhere, it is unknown whether
-//! any is left, and the step fails. The job was asked to end before this step, so a stray is not asked again.
+//! A daemon that double-forks and starts its own session is still in the lease's cgroup or below its supervisor. One
+//! that escapes both (by changing cgroups or outliving the supervisor) still has the lease's mark, a file open in its
+//! directory, or the agent as its parent. If a supervisor was killed and its orphans went elsewhere, we cannot tell
+//! whether any remain, and the step fails. The job was already asked to stop before this step, so strays get no grace
+//! period.
 //!
-//! A chain of processes that each fork and end is over for good only when all of a user's processes are ended at once.
+//! A chain of processes that keep forking and exiting can only be stopped by killing all of a user's processes
+//! atomically.
 //!
-//! Invariants
-//! * The last two scans come after the last signal, and found none for sure. Where the jobs had a user of their own, the
-//!   second is the kernel's answer that no process has that user.
+//! # Invariants
 //!
-//! Never here: processes of leases newer than the run.
+//! * The last two scans come after the last signal, and both conclusively found nothing. If the jobs had a dedicated
+//!   user, the second is replaced by the kernel's confirmation that no process has that user.
+//! * Processes of leases newer than the cleaning run are never touched.
 
 use std::collections::HashSet;
 
@@ -24,7 +26,7 @@ use super::stop::{kill, limits, record_end_of, send};
 use crate::os::process;
 use crate::sandbox::sweep;
 
-/// Kills what is left of the scope's leases.
+/// Kills all remaining processes of the scope's leases.
 pub(crate) fn end_strays(scope: &Scope, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
     let mut met = HashSet::new();
     let mut bystanders = HashSet::new();
@@ -38,7 +40,8 @@ pub(crate) fn end_strays(scope: &Scope, control: &Control, ended: &mut Tally) ->
             Some(uid) if sweep::end(scope.roots.host().launcher(), uid)? => scope.everyone_after_a_sweep()?,
             Some(_) | None => scope.everyone()?,
         };
-        // On a host where processes come and go too fast for a list, what its user has is ended before each look.
+        // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
+        // scan.
         crowd = crowd.or(found.user.filter(|_| !found.sure));
         unreadable = unreadable.max(found.unreadable);
         for process in &found.bystanders {
@@ -76,7 +79,8 @@ pub(crate) fn end_strays(scope: &Scope, control: &Control, ended: &mut Tally) ->
             return Ok(());
         }
         if !found.sure && ended.left == 0 {
-            // What ends before it can be looked at is left, until two looks say otherwise.
+            // A process may have exited before we could inspect it, so count one as left until two scans show
+            // otherwise.
             ended.left = 1;
             ended.evidence.count("unsure-looks", 1);
         }

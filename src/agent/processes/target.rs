@@ -1,28 +1,26 @@
-//! What a cleaning run works on, and times as a plan and a receipt have them.
-//!
-//! Never here: the plan.
+//! The target of a cleaning run, and conversions for the durations in plans and receipts.
 
 use std::time::Duration;
 
 use crate::host::Roots;
 
-/// What is to be cleaned.
+/// The worker and job that a cleaning run cleans up.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// The worker's.
+    /// The worker's paths.
     pub roots: Roots,
-    /// The run's token: leases with a higher epoch are not touched.
+    /// The cleaning run's token. Leases with a higher epoch are not touched.
     pub run: u64,
-    /// Id of the job that it cleans up after; empty where there was none.
+    /// The ID of the job to clean up after, or an empty string if there was none.
     pub job: String,
 }
 
-/// A duration of the wire's; what is absent or negative is `default`.
+/// Converts a protobuf duration, returning `default` if it is missing or negative.
 pub(crate) fn duration_or(duration: Option<&prost_types::Duration>, default: Duration) -> Duration {
     duration.and_then(|duration| Duration::try_from(*duration).ok()).unwrap_or(default)
 }
 
-/// A duration for the wire.
+/// Converts a duration to its protobuf form.
 pub(crate) fn to_wire(duration: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),

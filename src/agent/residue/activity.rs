@@ -1,20 +1,20 @@
-//! Who else was at work on the host while a job ran.
+//! Determines which other services and sessions were active on the host while a job ran.
 //!
-//! The kernel counts the processor time of each cgroup. One that has had none since before the job has done nothing: it left
-//! no file and ordered no container. That spares an idle `sshd` the suspicion, and a worker the doubt.
+//! The kernel accounts CPU time per cgroup. A cgroup that has used none since before the job cannot have left a file or
+//! started a container. An idle `sshd` is therefore ruled out, and the change can be attributed to the job with
+//! confidence.
 //!
-//! A service that has begun meanwhile may have ordered a container, unless it began because of the job: the job has brought
-//! it, or has asked for the container through it.
+//! A service that started during the job may have started a container, unless it started because of the job: the job
+//! installed it, or requested the container through it.
 //!
 //! ```text
-//!   before a job: units with their times ──> kept/activity ──┐
-//!   at its return:            units with their times ────────┴──> those that are new, or have had more
+//!   before a job: units and their CPU times ──> kept/activity ──┐
+//!   at its return:            units and their CPU times ────────┴──> units that are new or have used more
 //! ```
 //!
-//! Invariants
-//! * One of which nothing is known counts as having been at work.
+//! # Invariants
 //!
-//! Never here: which change a unit has caused.
+//! * A unit whose CPU time is unknown counts as active.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,22 +30,22 @@ use crate::host::Roots;
 use crate::os::process::Pid;
 use crate::os::{process, record};
 
-/// Where systemd notes when timers have fired, also those whose services have ended.
+/// The directory in which systemd records when each timer last fired, even if its service has since exited.
 const FIRED: &str = "/var/lib/systemd/timers";
-/// Services by which hosts update their packages, with what unit files and scripts these bring.
+/// The services that update a host's packages automatically, and may thereby install unit files and scripts.
 const UPDATES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
 
-/// The host before a job.
+/// The CPU time used by each of the host's units before a job started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct CpuTimes {
     boot_id: String,
     used: BTreeMap<String, Option<u64>>,
     ended: EndedTime,
-    /// When that was.
+    /// The time of the measurement.
     at: SystemTime,
 }
 
-/// The units of the host now, compared with what they were.
+/// The host's current units, together with their CPU times before the job.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     units: BTreeMap<String, Unit>,
@@ -53,21 +53,21 @@ pub(super) struct Activity {
     before: Option<CpuTimes>,
 }
 
-/// Notes the times of all units, for a job that is about to begin.
+/// Records the CPU times of all units before a job starts.
 pub(super) fn note(roots: &Roots) -> io::Result<()> {
     let now = Activity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
     let noted = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
-    // Means nothing after the next boot.
+    // The record is meaningless after a reboot, so it need not be synced.
     record::write_unsynced(&path(roots), &noted)
 }
 
-/// Whether a job has begun since the worker was last found clean.
+/// Returns `true` if a job has started since the worker was last found clean.
 pub(super) fn is_noted(roots: &Roots) -> io::Result<bool> {
     path(roots).try_exists()
 }
 
-/// Says that the worker was found clean.
+/// Deletes the recorded CPU times once the worker has been found clean.
 pub(super) fn forget(roots: &Roots) -> io::Result<()> {
     match fs::remove_file(path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -76,10 +76,10 @@ pub(super) fn forget(roots: &Roots) -> io::Result<()> {
 }
 
 impl Activity {
-    /// That since this worker's last job began.
+    /// Measures the host's activity since this worker's last job started.
     pub(super) fn since(roots: &Roots) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
-        // Of a damaged note nothing is known, as without one.
+        // Treat a corrupt record like a missing one.
         let noted = record::read::<CpuTimes>(&path(roots)).ok().flatten();
         Ok(Self { before: noted.filter(|noted| noted.boot_id == boot_id), ..Self::now()? })
     }
@@ -89,7 +89,8 @@ impl Activity {
         Ok(Self { units: places.units()?, ended: places.ended(), before: None })
     }
 
-    /// What a job may have had started: containers, units without a lasting file, and services that were brought meanwhile.
+    /// Returns the units that a job may have started: containers, transient units, and services installed during the
+    /// job.
     pub(super) fn orders(&self) -> impl Iterator<Item = &String> {
         let counts = move |(name, unit): &(&String, &Unit)| match unit.kind {
             Kind::Ordered => true,
@@ -99,13 +100,13 @@ impl Activity {
         self.units.iter().filter(counts).map(|(name, _)| name)
     }
 
-    /// Who may have ordered this container or unit: people who are logged in and have run anything, and services that have
-    /// begun by themselves.
+    /// Returns who else may have started this container or unit: login sessions that ran anything, and services that
+    /// started on their own.
     pub(super) fn may_have_ordered(&self, ordered: &str) -> Vec<String> {
         self.may_have_ordered_below(Path::new("/"), ordered)
     }
 
-    /// The same where the host's folders are in `root`.
+    /// Like [`Self::possible_starters`], for a host whose root directory is `root`.
     fn may_have_ordered_below(&self, root: &Path, ordered: &str) -> Vec<String> {
         let may = |(name, unit): &(&String, &Unit)| match unit.kind {
             Kind::Session => self.was_at_work(name, unit),
@@ -115,12 +116,12 @@ impl Activity {
         self.units.iter().filter(may).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether this unit is a service, which packages bring, and no container or unit that somebody has ordered.
+    /// Returns `true` if this unit is an installed service, rather than a session, container or transient unit.
     pub(super) fn is_service(&self, name: &str) -> bool {
         self.units.get(name).is_some_and(|unit| unit.kind == Kind::Service)
     }
 
-    /// The host's own updates that were at work: what packages have brought may be theirs.
+    /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
     pub(super) fn updates(&self) -> Vec<String> {
         self.updates_noted_in(Path::new(FIRED))
     }
@@ -136,12 +137,12 @@ impl Activity {
         before.used.keys().cloned().chain(fired).filter(|name| is_update(name)).collect()
     }
 
-    /// Whether services or people's programs have ended since.
+    /// Returns `true` if any service or user program has exited since the job started.
     pub(super) fn has_ended_any(&self) -> bool {
         self.before.as_ref().is_some_and(|before| self.ended.is_more_than(before.ended))
     }
 
-    /// Whether this process is in a unit that has done nothing.
+    /// Returns `true` if this process is in a unit that was idle during the job, or that only acts on request.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
         let unit = unit_of(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
         unit.is_some_and(|(name, unit)| works_for_others(name) || !self.was_at_work(name, unit))
@@ -156,7 +157,7 @@ impl Activity {
         self.before.as_ref().is_some_and(|before| !before.used.contains_key(name))
     }
 
-    /// Whether a service has begun whose file was not there before either.
+    /// Returns `true` if this service started during the job and its unit file is new too.
     fn was_brought(&self, root: &Path, name: &str) -> bool {
         let service = name.rsplit('/').next().filter(|service| service.ends_with(".service"));
         let (Some(before), Some(service)) = (&self.before, service) else { return false };
@@ -166,15 +167,15 @@ impl Activity {
             && unit_files::is_brought_since(root, service, before.at)
     }
 
-    /// Whether a service that has begun did so because of a job that has ordered something.
+    /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
     fn began_for_a_job(&self, root: &Path, name: &str, ordered: &str) -> bool {
         let Some(before) = &self.before else { return false };
         works_for_others(name) || daemons::only_obeys(root, name, ordered, before.at) || self.was_brought(root, name)
     }
 }
 
-/// Services of systemd itself do as they are told, and leave nothing; so do those that keep locks and logs of virtual
-/// machines.
+/// Returns `true` for services that only act on request and leave nothing behind: systemd's own, and libvirt's lock and
+/// log daemons.
 fn works_for_others(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
@@ -185,7 +186,8 @@ fn path(roots: &Roots) -> PathBuf {
 
 #[cfg(test)]
 impl Activity {
-    /// On a host where others have done nothing since a job began just now, or where a service has `ended`.
+    /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
+    /// is set.
     pub(super) fn in_a_test(ended: bool) -> Self {
         let before = CpuTimes {
             boot_id: String::new(),
@@ -197,18 +199,18 @@ impl Activity {
         Self { units: BTreeMap::new(), ended, before: Some(before) }
     }
 
-    /// The same where somebody has begun to work in this session.
+    /// Returns the activity of an otherwise idle host with one new, active login session.
     pub(super) fn with_session_in_a_test(name: &str) -> Self {
         let session = Unit { kind: Kind::Session, used: Some(1) };
         Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::in_a_test(false) }
     }
 
-    /// The same where the host updates its packages, beside this service and this container.
+    /// Returns the activity of a host that is updating its packages and running this service and this container.
     pub(super) fn amid_an_update_in_a_test(service: &str, container: &str) -> Self {
         let units = [(service, Kind::Service), (container, Kind::Ordered)];
         let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
         let idle = Self::in_a_test(false);
-        // One that has begun by itself might have ordered the container.
+        // List the service as already running, because a newly started one could have started the container.
         let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
         let before = idle.before.map(|before| CpuTimes { used: used.into(), ..before });
         Self { units: units.into(), before, ..Self::default() }
@@ -229,7 +231,7 @@ mod tests {
         units.iter().map(|(name, kind, used)| ((*name).to_owned(), unit(*kind, *used))).collect()
     }
 
-    /// With what had been used before a job that began at the end of the last minute.
+    /// Builds an activity from the current units and their CPU times before a job that started a minute ago.
     fn activity(now: &[(&str, Kind, u64)], before: &[(&str, u64)]) -> Activity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
@@ -253,7 +255,7 @@ mod tests {
         assert_eq!(unknown.may_have_ordered("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
-    /// A host with systemd, on which these files were made just now.
+    /// Creates the root directory of a systemd host that contains these newly created files.
     fn host(files: &[&str]) -> tempfile::TempDir {
         let host = tempfile::tempdir().unwrap();
         for file in files.iter().chain(&["run/systemd/system/x"]) {
@@ -280,7 +282,7 @@ mod tests {
             return crate::host::trial::skip("the filesystem does not say when a folder was made");
         }
         assert_eq!(begun.may_have_ordered_below(host.path(), &container), [""; 0]);
-        // Docker itself starts containers again that were there before.
+        // Docker restarts existing containers on its own.
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = begun.before.clone().map(|before| CpuTimes { at: later, ..before });
         let restarted = Activity { before, ..begun };

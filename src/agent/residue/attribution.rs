@@ -1,28 +1,27 @@
-//! Decides which worker's job caused a change on the host, where jobs have the agent's user.
+//! Decides which worker's job caused a change on the host, when jobs run as the agent's user.
 //!
-//! No process of the worker's jobs is left when this runs. So a file that is open, or a segment that is attached, belongs to
-//! the process that uses it. What no process uses was made by the job's user while the job ran, and is the job's, unless
-//! others may have made it as well:
+//! None of the worker's job processes is left when this runs, so an open file or an attached segment belongs to the
+//! process that uses it. Anything unused was created by the job's user during the job, and is attributed to the job
+//! unless someone else could have created it too:
 //!
-//! * the job of another worker of this agent, which answers for it at its own return;
-//! * of temporary files, any program that ran under the agent's user, also one that has ended: people's programs and the
-//!   host's services leave such files all the time, and would take every worker out of use;
-//! * of containers and units, people who are logged in, and services that have begun meanwhile by themselves;
-//! * of services, unit files and scripts for cron, the host's own updates, which bring them with packages.
+//! * Anything may come from another worker's job, which is checked at its own return.
+//! * Temporary files may come from any program that ran as the agent's user, even one that has exited. User programs
+//!   and host services leave such files constantly, and blaming jobs for them would take every worker out of service.
+//! * Containers and units may come from logged-in users, or from services that started on their own during the job.
+//! * Services, unit files and cron scripts may come from the host's automatic package updates.
 //!
 //! ```text
-//!   in use                                                   of a living process, and in order
+//!   in use by a live process                                 ignored
 //!   another worker's lease is open                           unattributed
-//!   temporary, and others were at work                       unattributed
-//!   a container or unit, and others may have ordered it      unattributed
+//!   a temporary file, and others were active                 unattributed
+//!   a container or unit that others may have started         unattributed
 //!   a service, unit file or timer, and the host was updated  unattributed
 //!   anything else                                            residue
 //! ```
 //!
-//! Invariants
-//! * What was made while only one worker had a lease is never unattributed because of another worker.
+//! # Invariants
 //!
-//! Never here: what is new.
+//! * A change made while only one worker had a lease is never left unattributed because of another worker.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashSet};
@@ -36,32 +35,32 @@ use super::{daemons, ipc_objects, listeners, shared_folders, snapshot};
 use crate::host::Roots;
 use crate::os::{mounts, process};
 
-/// What differs, by whether it is the worker's.
+/// Changes on the host, divided by whether this worker's jobs are responsible.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attribution {
-    /// Its jobs made this.
+    /// The changes that this worker's jobs made.
     pub(crate) residue: Vec<Difference>,
-    /// Its jobs may have made this, and so may others.
+    /// The changes that either this worker's jobs or someone else may have made.
     pub(crate) unattributed: Vec<Difference>,
-    /// Whether other workers of this agent may have made some of it.
+    /// Whether another of this agent's workers may have made some of the changes.
     pub(crate) shared: bool,
-    /// Who else may have ordered the containers and units among the unattributed, or brought the files.
+    /// The other units that may have started the unattributed containers and units, or installed the files.
     pub(crate) others: Vec<String>,
 }
 
-/// What the host was before a worker's job; none where that is not known.
+/// A function that returns the host's snapshot from before a worker's job, or `None` if there is none.
 type Known = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
-/// Separates the worker's changes from those that may be another's.
+/// Separates the changes that this worker's jobs made from those that someone else may have made.
 pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, known: Known) -> io::Result<Attribution> {
-    // Where it cannot be read, no service counts as idle, and none as having ordered anything.
+    // If the activity cannot be read, no service counts as idle or as having started anything.
     let activity = || Activity::since(roots).unwrap_or_default();
     let has_programs = |activity: &Activity| user_has_other_programs(roots, activity).unwrap_or(false);
     attribute_amid(roots, found, known, activity, has_programs)
 }
 
-/// The same amid this `activity`. `has_programs`: whether others' programs that may leave temporary files run now. Both
-/// are asked only where it matters.
+/// Like [`attribute`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
+/// that may leave temporary files are running. Both are only called when needed.
 fn attribute_amid(
     roots: &Roots,
     found: Vec<Difference>,
@@ -100,10 +99,10 @@ fn attribute_amid(
     Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
 
-/// Another worker of this agent whose job is not cleaned up after yet.
+/// Another of this agent's workers whose job has not been cleaned up yet.
 struct Rival {
     roots: Roots,
-    /// What was there before its job.
+    /// The host's snapshot from before that worker's job.
     before: Option<HostSnapshot>,
 }
 
@@ -116,12 +115,13 @@ impl Rival {
 
 fn rivals(roots: &Roots, known: Known) -> io::Result<Vec<Rival>> {
     let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::may_ask);
-    // Its lease's folder goes before it is asked in turn, so that of two who return together one has to answer.
+    // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
+    // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
     open.map(|roots| Ok(Rival { before: known(&roots)?, roots })).collect()
 }
 
-/// Of these things, those that a process is using.
+/// Returns the items among these changes that a live process is using.
 fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
     let of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
@@ -139,7 +139,7 @@ fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
     let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real(&thing), thing)).collect();
     let mut take = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
-        // Sockets have the path by which they were bound, open files their real one.
+        // Sockets are listed by the path they were bound to, and open files by their real path.
         let names = |path: &Path, thing: &str| {
             target.starts_with(path) || target.starts_with(shared_folders::without_owner(thing))
         };
@@ -157,15 +157,15 @@ fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
     Ok(used)
 }
 
-/// Whether another program that runs may have left temporary files here under the agent's user, beside the agent and its
-/// jobs: one that has the host's places for such files, and has worked since the job began.
+/// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
+/// Such a program shares the host's temporary directories and has been active since the job started.
 fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
     let line = process::ancestors_in(&all);
     let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let own = program(Path::new("/proc/self/exe"));
-    // Other workers' jobs answer for themselves.
+    // Other workers' jobs are checked at their own returns.
     let mark = roots.mark_of_any();
     let is_job = |pid: process::Pid| matches!(process::environment_entry(pid, &mark), Ok(Some(_)));
     Ok(all.iter().any(|process| {
@@ -180,12 +180,12 @@ fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<boo
     }))
 }
 
-/// Whether a process has one of the host's places for temporary files. Services may have such places of their own.
+/// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
 fn shares_temporary(pid: process::Pid) -> bool {
     let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     shared_folders::TEMPORARY.iter().any(|shared| {
         let (own, theirs) = (place(Path::new(shared)), place(Path::new(&format!("/proc/{pid}/root{shared}"))));
-        // One whose places may not be seen may have the host's.
+        // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
     })
 }
@@ -220,7 +220,7 @@ mod tests {
         Difference { subject: subject.to_owned(), thing: thing.into() }
     }
 
-    /// Who is blamed for one thing on a host where others were at work like this, and nobody's program runs.
+    /// Attributes one change on a host with the given activity and no other running programs.
     fn judged(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
         attribute_amid(roots, vec![found], baseline::known_around, || activity, |_| false).unwrap()
     }
@@ -263,7 +263,7 @@ mod tests {
         assert_eq!(judged(&bench.roots, left(), Activity::in_a_test(false)).residue, [left()], "nobody else was there");
         let found = judged(&bench.roots, left(), Activity::in_a_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
-        // Nobody but the job has a reason to leave these.
+        // Only a job has a reason to leave these behind.
         for subject in [snapshot::MEMORY, snapshot::UNIT_FILES] {
             let found = judged(&bench.roots, difference(subject, "/x of 0"), Activity::in_a_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
