@@ -123,7 +123,7 @@ impl Queue {
                 }
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    tracing::error!(%error, "cannot read the kernel's notices: attached callers get output late");
+                    tracing::error!(%error, "cannot read inotify events; attached clients will receive job output late");
                     return;
                 }
             }
