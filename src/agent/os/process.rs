@@ -430,7 +430,7 @@ mod tests {
             Ok(_) => return assert_eq!((session(), group()), (own, own)),
             Err(_) => {}
         }
-        let name = "os::process::tests::a_session_and_a_group_from_outside_the_namespace_are_none";
+        let name = "os::process::tests::session_and_group_are_zero_outside_the_pid_namespace";
         for (expected, prefix) in
             [("own", &["setsid", "--wait"][..]), ("outside", &["unshare", "--pid", "--fork", "--mount-proc"])]
         {
