@@ -68,7 +68,7 @@ pub(crate) fn all(host: &Host) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.
-pub(crate) fn is_anything(host: &Host) -> io::Result<bool> {
+pub(crate) fn has_pending_deletions(host: &Host) -> io::Result<bool> {
     let has_entries = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
     Ok(all(host)?.iter().any(|aside| has_entries(aside)))
 }

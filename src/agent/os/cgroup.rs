@@ -78,7 +78,7 @@ pub(crate) fn account_memory_below(groups: &Path) {
 }
 
 /// Enables a controller (`+name`) for the children of a lease's `group`, if the host has that controller.
-pub(crate) fn hand_down(group: &Path, controller: &str) {
+pub(crate) fn enable_controller(group: &Path, controller: &str) {
     group.parent().into_iter().for_each(|groups| enable_controller_below(groups, controller));
     let _ = fs::write(group.join("cgroup.subtree_control"), controller);
 }
@@ -109,8 +109,8 @@ pub fn has_kill(base: &Path) -> bool {
 
 fn can_create_groups(base: &Path) -> bool {
     // Moving a process requires write access to the common ancestor of its old and new cgroups.
-    let entry = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
-    entry && with_probe_group(base, |probe| probe.join("cgroup.events").exists())
+    let can_enter = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
+    can_enter && with_probe_group(base, |probe| probe.join("cgroup.events").exists())
 }
 
 fn with_probe_group(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {

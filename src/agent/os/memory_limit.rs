@@ -29,22 +29,22 @@ impl MemoryLimit {
     /// Applies the limit to processes started in the `job` cgroup. With v1, this process joins the limited cgroup and
     /// its children inherit it.
     pub(crate) fn set(&self, job: Option<&Cgroup>) -> io::Result<()> {
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
+        let with_context = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
-            let job = job.ok_or_else(|| named(io::Error::other("the job has no cgroup")))?.path();
-            fs::write(job.join("memory.max"), bytes).map_err(named)?;
+            let job = job.ok_or_else(|| with_context(io::Error::other("the job has no cgroup")))?.path();
+            fs::write(job.join("memory.max"), bytes).map_err(with_context)?;
             // This file does not exist on hosts without swap.
             let _ = fs::write(job.join("memory.swap.max"), "0");
             return Ok(());
         };
-        fs::create_dir_all(group).map_err(named)?;
+        fs::create_dir_all(group).map_err(with_context)?;
         // The memory-plus-swap limit may never be below the memory limit, so lift it first.
-        let with_swap = |bytes: &str| drop(fs::write(group.join("memory.memsw.limit_in_bytes"), bytes));
-        with_swap("-1");
-        fs::write(group.join("memory.limit_in_bytes"), &bytes).map_err(named)?;
-        with_swap(&bytes);
-        Cgroup::at(group.clone()).enter().map_err(named)
+        let set_swap_limit = |bytes: &str| drop(fs::write(group.join("memory.memsw.limit_in_bytes"), bytes));
+        set_swap_limit("-1");
+        fs::write(group.join("memory.limit_in_bytes"), &bytes).map_err(with_context)?;
+        set_swap_limit(&bytes);
+        Cgroup::at(group.clone()).enter().map_err(with_context)
     }
 }
 

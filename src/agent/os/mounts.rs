@@ -38,21 +38,21 @@ pub fn read() -> io::Result<Vec<Mount>> {
 
 /// Returns the mounts strictly below any of `roots`, newest first, which is the order in which to unmount them.
 pub fn below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
-    of(roots, is_below)
+    matching(roots, is_below)
 }
 
 /// Returns the mounts at or below any of `roots`, newest first.
 pub fn at_or_below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
-    of(roots, |point, root| point.starts_with(root))
+    matching(roots, |point, root| point.starts_with(root))
 }
 
-fn of(roots: &[PathBuf], is_of: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec<Mount>> {
+fn matching(roots: &[PathBuf], matches_root: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec<Mount>> {
     // Skip reading the table: most pools have no extra directories, and a host may have thousands of mounts.
     if roots.is_empty() {
         return Ok(Vec::new());
     }
     let mut found = read()?;
-    found.retain(|mount| roots.iter().any(|root| is_of(&mount.point, root)));
+    found.retain(|mount| roots.iter().any(|root| matches_root(&mount.point, root)));
     found.reverse();
     Ok(found)
 }
@@ -116,15 +116,15 @@ fn is_below(point: &Path, root: &Path) -> bool {
 pub fn elsewhere(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mounts = read()?;
     // Of several mounts at one point, this picks the newest, which hides the others.
-    let around = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-    let Some(here) = around.max_by_key(|mount| mount.point.components().count()) else { return Ok(Vec::new()) };
+    let enclosing = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    let Some(here) = enclosing.max_by_key(|mount| mount.point.components().count()) else { return Ok(Vec::new()) };
     let inner = here.root.join(path.strip_prefix(&here.point).unwrap_or(path));
-    let shows = |mount: &Mount| match inner.strip_prefix(&mount.root) {
+    let exposed_path = |mount: &Mount| match inner.strip_prefix(&mount.root) {
         Ok(rest) => Some(mount.point.join(rest)),
         Err(_) => mount.root.starts_with(&inner).then(|| mount.point.clone()),
     };
     let same = mounts.iter().filter(|mount| mount.device == here.device);
-    Ok(same.filter_map(shows).filter(|other| other != path).collect())
+    Ok(same.filter_map(exposed_path).filter(|other| other != path).collect())
 }
 
 /// Parses a line of mountinfo. Its fields are: id, parent, device, root, mount point, options, optional fields up to
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_on_a_given_mount_is_beyond_it() {
+    fn beyond_returns_mounts_stacked_on_the_given_ones() {
         let mount = |point: &str, kind: &str| Mount {
             point: PathBuf::from(point),
             kind: kind.into(),
@@ -197,18 +197,18 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_open_unless_it_is_closed_or_something_is_over_it() {
-        let place = tempfile::tempdir().unwrap();
-        let [folder, link] = ["folder", "link"].map(|name| place.path().join(name));
-        assert!(!is_open_folder(&folder), "there is none");
-        std::fs::create_dir(&folder).unwrap();
-        std::os::unix::fs::symlink(&folder, &link).unwrap();
+    fn is_open_folder_rejects_links_mount_points_and_restricted_modes() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [directory, link] = ["folder", "link"].map(|name| temp_dir.path().join(name));
+        assert!(!is_open_folder(&directory), "there is none");
+        std::fs::create_dir(&directory).unwrap();
+        std::os::unix::fs::symlink(&directory, &link).unwrap();
         assert!(
             !is_open_folder(&link) && !is_open_folder(Path::new("/proc")) && !is_open_folder(Path::new("/dev/null"))
         );
-        let seen = is_open_folder(&folder);
-        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o500)).unwrap();
-        assert!(!is_open_folder(&folder));
+        let seen = is_open_folder(&directory);
+        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o500)).unwrap();
+        assert!(!is_open_folder(&directory));
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
         let mut numbers = kernel.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
         let version = (numbers.next().unwrap(), numbers.next().unwrap());

@@ -25,49 +25,49 @@ use rustix::io::Errno;
 use tokio::sync::Notify;
 
 /// The events to watch: a file is created, written or renamed, or the directory itself is moved or deleted.
-const CHANGES: WatchFlags = WatchFlags::CREATE
+const WATCHED_EVENTS: WatchFlags = WatchFlags::CREATE
     .union(WatchFlags::MODIFY)
     .union(WatchFlags::MOVED_TO)
     .union(WatchFlags::MOVE_SELF)
     .union(WatchFlags::DELETE_SELF);
 
 /// The inotify watch descriptor of a directory.
-type Number = i32;
+type WatchDescriptor = i32;
 
 /// The inotify instance and its subscribers. A directory may have several subscribers.
 #[derive(Debug)]
 struct Queue {
     file: OwnedFd,
-    watches: Mutex<HashMap<Number, Vec<Waiting>>>,
+    watches: Mutex<HashMap<WatchDescriptor, Vec<Subscriber>>>,
 }
 
 /// A subscriber to a directory's changes.
 #[derive(Debug)]
-struct Waiting {
+struct Subscriber {
     notify: Arc<Notify>,
     /// Returns `true` for the file names that the subscriber cares about.
-    counts: fn(&[u8]) -> bool,
+    name_filter: fn(&[u8]) -> bool,
 }
 
 /// A subscription to a directory's changes, which ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch {
     queue: Arc<Queue>,
-    number: Number,
+    descriptor: WatchDescriptor,
     notify: Arc<Notify>,
 }
 
 /// Watches a directory for changes to files whose names pass `name_filter`, and for its own removal. Fails if inotify
 /// is unavailable or cannot watch the directory.
-pub(crate) fn watch(folder: &Path, counts: fn(&[u8]) -> bool) -> io::Result<Watch> {
+pub(crate) fn watch(directory: &Path, name_filter: fn(&[u8]) -> bool) -> io::Result<Watch> {
     let queue = queue()?;
     let notify = Arc::new(Notify::new());
     // Hold the lock, so that dropping another watch of this directory cannot remove the descriptor in between.
     let mut watches = queue.watches.lock();
-    let number = inotify::add_watch(&queue.file, folder, CHANGES)?;
-    watches.entry(number).or_default().push(Waiting { notify: Arc::clone(&notify), counts });
+    let descriptor = inotify::add_watch(&queue.file, directory, WATCHED_EVENTS)?;
+    watches.entry(descriptor).or_default().push(Subscriber { notify: Arc::clone(&notify), name_filter });
     drop(watches);
-    Ok(Watch { queue, number, notify })
+    Ok(Watch { queue, descriptor, notify })
 }
 
 impl Watch {
@@ -80,12 +80,12 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut watches = self.queue.watches.lock();
-        let Some(others) = watches.get_mut(&self.number) else { return };
+        let Some(others) = watches.get_mut(&self.descriptor) else { return };
         others.retain(|other| !Arc::ptr_eq(&other.notify, &self.notify));
         if others.is_empty() {
-            watches.remove(&self.number);
+            watches.remove(&self.descriptor);
             // If the directory was deleted, the kernel has already removed the watch.
-            let _ = inotify::remove_watch(&self.queue.file, self.number);
+            let _ = inotify::remove_watch(&self.queue.file, self.descriptor);
         }
     }
 }
@@ -93,33 +93,33 @@ impl Drop for Watch {
 /// Returns the process-wide inotify queue, creating it on first use.
 fn queue() -> io::Result<Arc<Queue>> {
     static QUEUE: Mutex<Option<Arc<Queue>>> = Mutex::new(None);
-    let mut made = QUEUE.lock();
-    if let Some(queue) = &*made {
+    let mut cached = QUEUE.lock();
+    if let Some(queue) = &*cached {
         return Ok(Arc::clone(queue));
     }
     let queue = Arc::new(Queue { file: inotify::init(CreateFlags::CLOEXEC)?, watches: Mutex::default() });
     let served = Arc::clone(&queue);
     // Store the queue only once its thread is running, since nothing else would wake the subscribers.
-    std::thread::Builder::new().name("notices".to_owned()).spawn(move || served.serve())?;
-    Ok(Arc::clone(made.insert(queue)))
+    std::thread::Builder::new().name("notices".to_owned()).spawn(move || served.dispatch_events())?;
+    Ok(Arc::clone(cached.insert(queue)))
 }
 
 impl Queue {
     /// Dispatches inotify events to their subscribers for the lifetime of the process.
-    fn serve(&self) {
-        let mut room = [MaybeUninit::uninit(); 16 << 10];
-        let mut notices = inotify::Reader::new(&self.file, &mut room);
+    fn dispatch_events(&self) {
+        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
+        let mut events = inotify::Reader::new(&self.file, &mut buffer);
         loop {
-            match notices.next() {
-                Ok(notice) if notice.events().contains(inotify::ReadFlags::QUEUE_OVERFLOW) => {
+            match events.next() {
+                Ok(event) if event.events().contains(inotify::ReadFlags::QUEUE_OVERFLOW) => {
                     // Events were lost and we cannot tell which, so wake every subscriber.
-                    self.watches.lock().values().flatten().for_each(|waiting| waiting.notify.notify_one());
+                    self.watches.lock().values().flatten().for_each(|subscriber| subscriber.notify.notify_one());
                 }
-                Ok(notice) => {
-                    let (watches, name) = (self.watches.lock(), notice.file_name());
-                    let waiting = watches.get(&notice.wd()).into_iter().flatten();
-                    let meant = waiting.filter(|waiting| name.is_none_or(|name| (waiting.counts)(name.to_bytes())));
-                    meant.for_each(|waiting| waiting.notify.notify_one());
+                Ok(event) => {
+                    let (watches, name) = (self.watches.lock(), event.file_name());
+                    let subscriber = watches.get(&event.wd()).into_iter().flatten();
+                    let interested = subscriber.filter(|subscriber| name.is_none_or(|name| (subscriber.name_filter)(name.to_bytes())));
+                    interested.for_each(|subscriber| subscriber.notify.notify_one());
                 }
                 Err(Errno::INTR) => {}
                 Err(error) => {
@@ -138,25 +138,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_watch_of_a_folder_hears_of_its_changes_and_of_no_others() {
-        let [folder, other] = [(), ()].map(|()| tempfile::tempdir().unwrap());
-        let [first, second] = [(), ()].map(|()| watch(folder.path(), |_| true).unwrap());
-        let [elsewhere, deaf] = [other.path(), folder.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
-        let heard = async |watch: &Watch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
+    async fn watches_wake_only_for_matching_changes_in_their_directory() {
+        let [directory, other] = [(), ()].map(|()| tempfile::tempdir().unwrap());
+        let [first, second] = [(), ()].map(|()| watch(directory.path(), |_| true).unwrap());
+        let [elsewhere, filtered] = [other.path(), directory.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
+        let is_woken = async |watch: &Watch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
         let (moment, long) = (Duration::from_millis(20), Duration::from_secs(30));
-        std::fs::write(folder.path().join("file"), "x").unwrap();
-        assert!(heard(&first, long).await && heard(&second, long).await);
-        assert!(!heard(&elsewhere, moment).await && !heard(&deaf, moment).await);
+        std::fs::write(directory.path().join("file"), "x").unwrap();
+        assert!(is_woken(&first, long).await && is_woken(&second, long).await);
+        assert!(!is_woken(&elsewhere, moment).await && !is_woken(&filtered, moment).await);
         drop(first);
-        std::fs::rename(folder.path().join("file"), folder.path().join("other")).unwrap();
-        assert!(heard(&second, long).await, "one watch is left");
-        std::fs::write(folder.path().join("mine"), "x").unwrap();
-        assert!(heard(&deaf, long).await);
-        drop((second, deaf));
-        let again = watch(folder.path(), |_| false).unwrap();
-        assert!(!heard(&again, moment).await);
-        std::fs::remove_dir_all(folder.path()).unwrap();
-        assert!(heard(&again, long).await, "the folder itself counts");
-        assert!(watch(&folder.path().join("none"), |_| true).is_err());
+        std::fs::rename(directory.path().join("file"), directory.path().join("other")).unwrap();
+        assert!(is_woken(&second, long).await, "one watch is left");
+        std::fs::write(directory.path().join("mine"), "x").unwrap();
+        assert!(is_woken(&filtered, long).await);
+        drop((second, filtered));
+        let again = watch(directory.path(), |_| false).unwrap();
+        assert!(!is_woken(&again, moment).await);
+        std::fs::remove_dir_all(directory.path()).unwrap();
+        assert!(is_woken(&again, long).await, "the folder itself counts");
+        assert!(watch(&directory.path().join("none"), |_| true).is_err());
     }
 }

@@ -10,17 +10,17 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 
 /// The number of times to try an `openat2` call that a concurrent rename interrupts.
-const DISTURBED: u32 = 64;
+const OPENAT2_ATTEMPTS: u32 = 64;
 
 /// Opens an entry of `directory`, having the kernel ensure that it stays beneath the directory, on the same mount, and
 /// follows no symlink.
-pub(crate) fn open_beneath(folder: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_beneath(directory: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
     // An `O_PATH` handle may refer to a symlink itself. Any other open must not end in one.
     let resolve = if flags.contains(OFlags::PATH) { resolve } else { resolve | ResolveFlags::NO_SYMLINKS };
     let mut opened = Err(Errno::AGAIN);
-    for _ in 0..DISTURBED {
-        opened = rustix::fs::openat2(folder, name, flags, Mode::empty(), resolve);
+    for _ in 0..OPENAT2_ATTEMPTS {
+        opened = rustix::fs::openat2(directory, name, flags, Mode::empty(), resolve);
         if !matches!(opened, Err(Errno::AGAIN | Errno::INTR)) {
             break;
         }
@@ -31,16 +31,16 @@ pub(crate) fn open_beneath(folder: BorrowedFd<'_>, name: &CStr, flags: OFlags) -
 /// Opens the parent of `inner`, and checks that it still has the `expected` device and inode numbers.
 pub(crate) fn reopen_above(inner: BorrowedFd<'_>, expected: (u64, u64)) -> Result<OwnedFd, String> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let folder = rustix::fs::openat(inner, "..", flags, Mode::empty()).map_err(reason)?;
-    match identity(folder.as_fd()) {
-        Ok(found) if found == expected => Ok(folder),
+    let directory = rustix::fs::openat(inner, "..", flags, Mode::empty()).map_err(reason)?;
+    match identity(directory.as_fd()) {
+        Ok(found) if found == expected => Ok(directory),
         Ok(_) => Err("another folder".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-pub(crate) fn identity(folder: BorrowedFd<'_>) -> io::Result<(u64, u64)> {
-    let status = rustix::fs::fstat(folder)?;
+pub(crate) fn identity(directory: BorrowedFd<'_>) -> io::Result<(u64, u64)> {
+    let status = rustix::fs::fstat(directory)?;
     Ok((status.st_dev, status.st_ino))
 }
 
@@ -60,15 +60,15 @@ pub(crate) fn mount_of(file: BorrowedFd<'_>) -> io::Result<u64> {
 
 /// Returns `true` if `path` refers to this open directory, on the same mount, without following a final symlink. Always
 /// returns `false` before Linux 5.8, which does not report the mount.
-pub(crate) fn leads_to(path: &Path, folder: BorrowedFd<'_>) -> bool {
+pub(crate) fn leads_to(path: &Path, directory: BorrowedFd<'_>) -> bool {
     let wanted = StatxFlags::INO | StatxFlags::MNT_ID;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
-    let place = |found: Statx| {
+    let location = |found: Statx| {
         let is_known = StatxFlags::from_bits_retain(found.stx_mask).contains(wanted);
         is_known.then_some((found.stx_dev_major, found.stx_dev_minor, found.stx_ino, found.stx_mnt_id))
     };
-    let there = rustix::fs::statx(CWD, path, flags, wanted).ok().and_then(place);
-    there.is_some() && there == rustix::fs::statx(folder, c"", AtFlags::EMPTY_PATH, wanted).ok().and_then(place)
+    let there = rustix::fs::statx(CWD, path, flags, wanted).ok().and_then(location);
+    there.is_some() && there == rustix::fs::statx(directory, c"", AtFlags::EMPTY_PATH, wanted).ok().and_then(location)
 }
 
 pub(crate) fn proc_path(file: BorrowedFd<'_>) -> String {
@@ -100,7 +100,7 @@ pub(crate) fn open_folder(path: &Path, openat2: bool) -> io::Result<Option<Owned
         rustix::fs::open(path, flags, Mode::empty())
     };
     match opened {
-        Ok(folder) => Ok(Some(folder)),
+        Ok(directory) => Ok(Some(directory)),
         Err(Errno::NOENT) => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -27,17 +27,17 @@ use crate::os::process::{Id, Process};
 
 /// The children that this process started, or `None` if it does not adopt orphans. This is global because parenthood is
 /// per process.
-static STARTED: Mutex<Option<HashSet<Id>>> = Mutex::new(None);
+static SPAWNED_CHILDREN: Mutex<Option<HashSet<Id>>> = Mutex::new(None);
 
 /// The delay between a child's exit and reaping orphans, so that one scan of /proc covers many exits.
-const COLLECTING: Duration = Duration::from_millis(500);
+const REAP_DELAY: Duration = Duration::from_millis(500);
 
 /// Makes this process a subreaper, so that it adopts orphaned descendants.
 ///
 /// Call this only in a process that runs nothing but the agent, because any child that the agent did not start is
 /// treated as an orphan.
 pub fn adopt() {
-    let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     match rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         Ok(()) => *started = Some(HashSet::new()),
         Err(error) => tracing::warn!(%error, "cannot adopt jobs' orphaned processes: some may not be found"),
@@ -47,7 +47,7 @@ pub fn adopt() {
 /// Spawns a child with `start` and records it, so that it is not mistaken for an orphan. `pid` extracts the child's
 /// pid.
 pub(crate) fn spawn<T>(start: impl FnOnce() -> io::Result<T>, pid: impl FnOnce(&T) -> Option<u32>) -> io::Result<T> {
-    let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     let child = start()?;
     if let (Some(started), Some(pid)) = (&mut *started, pid(&child).and_then(|pid| i32::try_from(pid).ok())) {
         // The child has not been reaped yet, so its pid cannot have been reused.
@@ -59,7 +59,7 @@ pub(crate) fn spawn<T>(start: impl FnOnce() -> io::Result<T>, pid: impl FnOnce(&
 /// Returns the processes in `all` that this process has adopted, or `None` if it does not adopt orphans.
 pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
     // Once we hold the lock, every child in `all` that we started has been recorded.
-    let started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     let started = started.as_ref()?;
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let is_orphan = |process: &&Process| process.parent == own && !started.contains(&process.id);
@@ -69,21 +69,21 @@ pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
 /// Reaps orphans that have exited, and forgets children that no longer exist.
 pub(crate) fn reap() -> io::Result<()> {
     // Usually the exited children are our own and their tasks have already reaped them, so no scan is needed.
-    let all = if waits_for_collection() { process::all()?.processes } else { Vec::new() };
+    let all = if has_unreaped_child() { process::all()?.processes } else { Vec::new() };
     for orphan in orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
         if let Some(pid) = rustix::process::Pid::from_raw(orphan.id.pid) {
             // The orphan may have been reaped already.
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
         }
     }
-    if let Some(started) = STARTED.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+    if let Some(started) = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
         started.retain(|id| matches!(process::read(id.pid), Ok(Some(process)) if process.id == *id));
     }
     Ok(())
 }
 
 /// Returns `true` if any child has exited and not been reaped, without reaping it.
-fn waits_for_collection() -> bool {
+fn has_unreaped_child() -> bool {
     let ended = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     !matches!(rustix::process::waitid(WaitId::All, ended), Ok(None) | Err(Errno::CHILD))
 }
@@ -95,7 +95,7 @@ pub(crate) async fn reap_always() -> io::Result<()> {
     }
     let mut ended = signal(SignalKind::child())?;
     while ended.recv().await.is_some() {
-        tokio::time::sleep(COLLECTING).await;
+        tokio::time::sleep(REAP_DELAY).await;
         tokio::task::spawn_blocking(reap).await.map_err(io::Error::other)??;
     }
     Ok(())
@@ -109,10 +109,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_that_has_ended_is_noticed_and_stays_to_be_collected() {
+    fn detects_an_exited_child_without_reaping_it() {
         let mut child = Command::new("false").spawn().unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !waits_for_collection() {
+        while !has_unreaped_child() {
             assert!(Instant::now() < deadline, "it goes unnoticed");
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -15,10 +15,10 @@ use rustix::process::{Flock, FlockType};
 
 use super::orphans;
 
-const DPKG: &str = "var/lib/dpkg/status";
+const DPKG_STATUS_FILE: &str = "var/lib/dpkg/status";
 /// The package database files, which change with every installation.
 const DATABASES: [&str; 4] =
-    [DPKG, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
+    [DPKG_STATUS_FILE, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
 const LOCKS: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
 
 /// Returns a fingerprint that changes whenever the installed packages do.
@@ -28,7 +28,7 @@ pub(crate) fn stamp(system: &Path) -> String {
 }
 
 /// Returns `true` if a package manager currently holds its lock.
-pub(crate) fn are_changing(system: &Path) -> bool {
+pub(crate) fn is_installing(system: &Path) -> bool {
     let is_held =
         |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
     LOCKS.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
@@ -36,7 +36,7 @@ pub(crate) fn are_changing(system: &Path) -> bool {
 
 /// Returns every installed package as `name version`.
 pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
-    let Ok(status) = fs::read(system.join(DPKG)) else {
+    let Ok(status) = fs::read(system.join(DPKG_STATUS_FILE)) else {
         let listed = rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
         return String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect();
     };
@@ -59,19 +59,19 @@ impl Owned {
         let mut owned = HashSet::new();
         for list in lists.filter_map(|list| fs::read(list).ok()).chain([rpm(system, &["-qal"])]) {
             let paths = list.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"/"));
-            owned.extend(paths.map(|path| merged(Path::new(OsStr::from_bytes(path))).to_owned()));
+            owned.extend(paths.map(|path| strip_usr(Path::new(OsStr::from_bytes(path))).to_owned()));
         }
         Self(owned)
     }
 
     /// Returns `true` if a package owns `path`, which must be given without its leading `/`.
     pub(crate) fn has(&self, path: &Path) -> bool {
-        self.0.contains(merged(path))
+        self.0.contains(strip_usr(path))
     }
 }
 
 /// Strips a leading `usr`, because packages may list `/bin/sh` for a file that is in `/usr/bin`.
-fn merged(path: &Path) -> &Path {
+fn strip_usr(path: &Path) -> &Path {
     path.strip_prefix("usr").unwrap_or(path)
 }
 
@@ -82,6 +82,6 @@ fn rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
     }
     let mut command = Command::new("rpm");
     command.arg("--root").arg(system).args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let ended = orphans::spawn(|| command.spawn(), |child| Some(child.id())).and_then(|rpm| rpm.wait_with_output());
-    ended.map(|ended| ended.stdout).unwrap_or_default()
+    let output = orphans::spawn(|| command.spawn(), |child| Some(child.id())).and_then(|rpm| rpm.wait_with_output());
+    output.map(|output| output.stdout).unwrap_or_default()
 }

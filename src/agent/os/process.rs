@@ -30,9 +30,9 @@ pub type Pid = i32;
 mod limits {
     /// The maximum number of bytes to read of a process's environment, equal to the kernel's limit at exec. A limit is
     /// needed because a process can later point its environment at memory of any size.
-    pub(super) const ENVIRONMENT: u64 = 6 << 20;
+    pub(super) const MAX_ENVIRONMENT_BYTES: u64 = 6 << 20;
     /// The buffer size for a process's `stat` file, which also covers its `status` file up to the list of groups.
-    pub(super) const ABOUT: usize = 1024;
+    pub(super) const PROC_FILE_BYTES: usize = 1024;
 }
 
 /// The flag in /proc/pid/stat that marks a kernel thread (PF_KTHREAD).
@@ -80,13 +80,13 @@ impl Process {
 
 /// The environment variable that overrides the boot ID in debug builds, so that tests can simulate a reboot.
 #[cfg(debug_assertions)]
-const BOOT: &str = "REMUDA_BOOT_ID";
+const BOOT_ID_VARIABLE: &str = "REMUDA_BOOT_ID";
 
 /// Returns the ID of the host's current boot.
 pub fn boot_id() -> io::Result<String> {
     #[cfg(debug_assertions)]
-    if let Ok(another) = std::env::var(BOOT) {
-        return Ok(another);
+    if let Ok(overridden) = std::env::var(BOOT_ID_VARIABLE) {
+        return Ok(overridden);
     }
     static ID: OnceLock<String> = OnceLock::new();
     if let Some(id) = ID.get() {
@@ -121,7 +121,7 @@ fn read_own() -> io::Result<Process> {
 
 /// Reads the process with this pid. Returns `None` if there is none.
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
-    match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::ABOUT]) {
+    match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::PROC_FILE_BYTES]) {
         Ok(stat) => Ok(parse(stat)),
         Err(error) if is_gone(&error) => Ok(None),
         Err(error) => Err(error),
@@ -140,28 +140,28 @@ pub fn all() -> io::Result<Listing> {
 
 /// Returns this process and its ancestors, without scanning all processes.
 pub fn ancestry() -> io::Result<Vec<Process>> {
-    let mut line: Vec<Process> = Vec::new();
+    let mut ancestors: Vec<Process> = Vec::new();
     let mut pid = rustix::process::getpid().as_raw_nonzero().get();
     // A parent that exits during the walk passes its children to another process, which we might otherwise visit twice.
     while pid > 0
-        && line.iter().all(|process| process.id.pid != pid)
+        && ancestors.iter().all(|process| process.id.pid != pid)
         && let Some(process) = read(pid)?
     {
         pid = process.parent;
-        line.push(process);
+        ancestors.push(process);
     }
-    Ok(line)
+    Ok(ancestors)
 }
 
 /// Returns the pids of this process and its ancestors in `all`. These are never treated as a job's leftovers.
 pub fn ancestors_in(all: &[Process]) -> HashSet<Pid> {
     let parents: HashMap<Pid, Pid> = all.iter().map(|process| (process.id.pid, process.parent)).collect();
-    let mut line = HashSet::new();
+    let mut ancestors = HashSet::new();
     let mut pid = rustix::process::getpid().as_raw_nonzero().get();
-    while pid > 0 && line.insert(pid) {
+    while pid > 0 && ancestors.insert(pid) {
         pid = parents.get(&pid).copied().unwrap_or(0);
     }
-    line
+    ancestors
 }
 
 /// Returns the descendants of `roots` among `all`, excluding the roots themselves.
@@ -171,12 +171,12 @@ pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
         children.entry(process.parent).or_default().push(process.id);
     }
     let living: HashSet<Id> = all.iter().map(|process| process.id).collect();
-    let mut open: Vec<Id> = roots.iter().copied().filter(|root| living.contains(root)).collect();
+    let mut pending: Vec<Id> = roots.iter().copied().filter(|root| living.contains(root)).collect();
     let mut found = HashSet::new();
-    while let Some(parent) = open.pop() {
+    while let Some(parent) = pending.pop() {
         for child in children.get(&parent.pid).into_iter().flatten() {
             if found.insert(*child) {
-                open.push(*child);
+                pending.push(*child);
             }
         }
     }
@@ -190,7 +190,7 @@ pub(crate) struct Environment(Vec<u8>);
 impl Environment {
     /// Reads a process's initial environment, which is empty if the process no longer exists.
     pub(crate) fn of(pid: Pid) -> io::Result<Self> {
-        match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::ENVIRONMENT) {
+        match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::MAX_ENVIRONMENT_BYTES) {
             Ok(environment) => Ok(Self(environment)),
             // A process that exits while we read it is no longer a leftover.
             Err(error) if is_gone(&error) => Ok(Self::default()),
@@ -219,7 +219,7 @@ pub(crate) fn effective_user(pid: Pid) -> Option<u32> {
 /// Returns a process's real, effective, saved and filesystem user IDs. The list is empty if the process no longer
 /// exists.
 pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
-    match kernel::read_once(format!("/proc/{pid}/status"), &mut [0; limits::ABOUT]) {
+    match kernel::read_once(format!("/proc/{pid}/status"), &mut [0; limits::PROC_FILE_BYTES]) {
         Ok(status) => {
             let ids = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"Uid:"));
             let ids = std::str::from_utf8(ids.unwrap_or_default()).unwrap_or_default();
@@ -245,7 +245,7 @@ pub fn is_unused_user(uid: u32) -> bool {
 /// Returns how a process uses a path below one of `roots`: as its `cwd`, `root` or `exe`, or as an `fd` open for
 /// writing. Fails if its descriptors may not be read.
 pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
-    if let Some(what) = ["cwd", "root", "exe"].into_iter().find(|what| leads(&format!("/proc/{pid}/{what}"), roots)) {
+    if let Some(what) = ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), roots)) {
         return Ok(Some(what));
     }
     let open = match fs::read_dir(format!("/proc/{pid}/fd")) {
@@ -254,16 +254,16 @@ pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
         Err(error) => return Err(error),
     };
     let numbers = open.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let mut held = numbers.filter(|fd| leads(&format!("/proc/{pid}/fd/{fd}"), roots));
+    let mut held = numbers.filter(|fd| link_points_below(&format!("/proc/{pid}/fd/{fd}"), roots));
     Ok(held.any(|fd| is_writable(pid, &fd)).then_some("fd"))
 }
 
 /// Returns `true` if a process's working directory is below one of `roots`.
-pub(crate) fn is_in(pid: Pid, roots: &[PathBuf]) -> bool {
-    leads(&format!("/proc/{pid}/cwd"), roots)
+pub(crate) fn has_cwd_below(pid: Pid, roots: &[PathBuf]) -> bool {
+    link_points_below(&format!("/proc/{pid}/cwd"), roots)
 }
 
-fn leads(link: &str, roots: &[PathBuf]) -> bool {
+fn link_points_below(link: &str, roots: &[PathBuf]) -> bool {
     fs::read_link(link).is_ok_and(|path| roots.iter().any(|root| path.starts_with(root)))
 }
 
@@ -282,7 +282,7 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
         let shared = line
             .split(|byte| *byte == b' ')
             .nth(1)
-            .is_some_and(|rights| rights.starts_with(b"rw") && rights.ends_with(b"s"));
+            .is_some_and(|permissions| permissions.starts_with(b"rw") && permissions.ends_with(b"s"));
         if let (true, Some(start)) = (shared, line.iter().position(|byte| *byte == b'/')) {
             held.push(PathBuf::from(OsStr::from_bytes(&line[start..])));
         }
@@ -299,9 +299,9 @@ fn is_writable(pid: Pid, fd: &str) -> bool {
 
 /// Sends a signal to this exact process. Returns `false` if it no longer exists. Set `use_pidfd` if the kernel supports
 /// pidfds.
-pub fn signal(id: Id, signal: Signal, by_handle: bool) -> io::Result<bool> {
+pub fn signal(id: Id, signal: Signal, use_pidfd: bool) -> io::Result<bool> {
     let Some(pid) = rustix::process::Pid::from_raw(id.pid) else { return Ok(false) };
-    let handle = match by_handle.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
+    let handle = match use_pidfd.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
         Some(Err(rustix::io::Errno::SRCH)) => return Ok(false),
         // EINVAL means that the pid was reused for a thread that is not a group leader.
         Some(Err(rustix::io::Errno::INVAL)) => return Ok(false),
@@ -408,11 +408,11 @@ mod tests {
     }
 
     #[test]
-    fn another_start_time_is_another_process() {
+    fn does_not_signal_a_process_with_a_different_start_time() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let id = read(child.id().try_into().unwrap()).unwrap().unwrap().id;
-        for by_handle in [true, false] {
-            assert!(!signal(Id { start: id.start + 1, ..id }, Signal::KILL, by_handle).unwrap());
+        for use_pidfd in [true, false] {
+            assert!(!signal(Id { start: id.start + 1, ..id }, Signal::KILL, use_pidfd).unwrap());
             assert!(is_alive(id));
         }
         assert!(signal(id, Signal::KILL, true).unwrap());
@@ -422,7 +422,7 @@ mod tests {
 
     /// Covers an agent that was started by `unshare` or `nsenter` and has no session of its own.
     #[test]
-    fn a_session_and_a_group_from_outside_the_namespace_are_none() {
+    fn session_and_group_are_zero_outside_the_pid_namespace() {
         const EXPECTED: &str = "REMUDA_TEST_SESSION";
         let own = rustix::process::getpid().as_raw_nonzero().get();
         match std::env::var(EXPECTED).as_deref() {
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_ends_with_what_has_left_its_session() {
+    fn kill_tree_kills_descendants_in_other_sessions() {
         let script = "setsid sleep 60 & sleep 60 & wait";
         let mut root = Command::new("setsid").args(["sh", "-c", script]).spawn().unwrap();
         let id = read(root.id().try_into().unwrap()).unwrap().unwrap().id;
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_has_no_group_yet_hears_signals_all_the_same() {
+    fn signals_a_child_that_has_no_process_group_yet() {
         use std::os::unix::process::{CommandExt, ExitStatusExt};
         for has_group in [false, true] {
             let mut command = Command::new("sleep");
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_nobodys_once_his_last_process_was_waited_for() {
+    fn user_is_unused_once_its_last_process_is_reaped() {
         use std::os::unix::process::CommandExt;
         // Pick a uid near the maximum, far above the ranges for people and services.
         let uid = 4_294_000_000 + std::process::id() % 900_000;
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_be_anything() {
+    fn handles_non_utf8_process_names() {
         let folder = tempfile::tempdir().unwrap();
         let program = folder.path().join(OsStr::from_bytes(b"\xff\n"));
         crate::host::trial::copy_program("/bin/sleep", &program);
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_and_the_line_are_seen() {
+    fn reads_environment_ancestry_and_open_files() {
         let mut child = Command::new("sleep").arg("60").env("REMUDA_TEST_MARK", "here/1").spawn().unwrap();
         let pid = child.id().try_into().unwrap();
         // The child only has the new environment once it has called exec.
@@ -530,8 +530,8 @@ mod tests {
         assert!(line.contains(&own().unwrap().pid) && !line.contains(&pid));
         assert!(descendants(&all, &[own().unwrap()]).iter().any(|id| id.pid == pid));
         assert!(all.iter().all(|process| !process.kernel));
-        let place = tempfile::tempdir().unwrap();
-        let path = fs::canonicalize(place.path()).unwrap().join("held");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = fs::canonicalize(temp_dir.path()).unwrap().join("held");
         let own = own().unwrap().pid;
         let writer = fs::File::create(&path).unwrap();
         assert!(holds(own).contains(&path));

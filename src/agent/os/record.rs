@@ -31,7 +31,7 @@ use serde::de::DeserializeOwned;
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(bytes) if bytes.trim_ascii().is_empty() => Ok(None),
-        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| damaged(path, &error)),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| corrupt_record_error(path, &error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -75,7 +75,7 @@ impl Slot {
 
     /// Allocates space for the record at `path`. The record does not exist until the slot is filled.
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
-        let slot = slot_of(path);
+        let slot = slot_path(path);
         let mut file = private(&slot)?;
         let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, Self::BYTES as u64);
         file.write_all(&[b' '; Self::BYTES])?;
@@ -118,13 +118,13 @@ impl Slot {
 
 /// Reads a record from its slot file, where a power cut may have left it. Call this only once the writer has exited.
 pub(crate) fn read_slot<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    read(&slot_of(path))
+    read(&slot_path(path))
 }
 
-fn slot_of(path: &Path) -> PathBuf {
+fn slot_path(path: &Path) -> PathBuf {
     path.with_extension("slot")
 }
 
-fn damaged(path: &Path, error: &serde_json::Error) -> io::Error {
+fn corrupt_record_error(path: &Path, error: &serde_json::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
 }

@@ -77,25 +77,25 @@ pub(crate) fn catch_ignored() -> io::Result<()> {
 
 /// Listens for signals that are sent to the supervisor and should be forwarded to the job.
 pub(crate) struct Signals {
-    listened: Vec<(u8, tokio::signal::unix::Signal)>,
+    listeners: Vec<(u8, tokio::signal::unix::Signal)>,
 }
 
 impl Signals {
     /// Starts listening for the signals that a host typically sends to daemons.
     pub(crate) fn listen() -> io::Result<Self> {
-        let passed = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
-        let listened = passed.into_iter().map(|passed| {
-            let number = passed.as_raw();
+        let forwarded = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+        let listeners = forwarded.into_iter().map(|forwarded| {
+            let number = forwarded.as_raw();
             let kind = SignalKind::from_raw(number);
             Ok((u8::try_from(number).map_err(io::Error::other)?, signal(kind)?))
         });
-        Ok(Self { listened: listened.collect::<io::Result<_>>()? })
+        Ok(Self { listeners: listeners.collect::<io::Result<_>>()? })
     }
 
     /// Waits for the next signal and returns its number.
     pub(crate) async fn next(&mut self) -> u8 {
         std::future::poll_fn(|context| {
-            for (number, signal) in &mut self.listened {
+            for (number, signal) in &mut self.listeners {
                 if signal.poll_recv(context).is_ready() {
                     return std::task::Poll::Ready(*number);
                 }

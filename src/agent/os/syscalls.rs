@@ -28,7 +28,7 @@ pub(crate) fn mount_setattr(
     let attributes = MountAttributes { set: flags.bits().into(), clear: 0, propagation: 0, user_namespace };
     let (at, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of::<MountAttributes>());
     // SAFETY: The kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
-    done(unsafe {
+    check_syscall(unsafe {
         libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const attributes, size)
     })
 }
@@ -37,9 +37,9 @@ pub(crate) fn mount_setattr(
 pub(crate) fn join_new_keyring() -> io::Result<()> {
     // SAFETY: The name is null, so the kernel reads no memory.
     let joined = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
-    done(joined).or_else(|error| if error.raw_os_error() == Some(libc::ENOSYS) { Ok(()) } else { Err(error) })
+    check_syscall(joined).or_else(|error| if error.raw_os_error() == Some(libc::ENOSYS) { Ok(()) } else { Err(error) })
 }
 
-fn done(result: libc::c_long) -> io::Result<()> {
+fn check_syscall(result: libc::c_long) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

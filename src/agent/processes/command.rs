@@ -30,11 +30,11 @@ mod limits {
 
     /// The number of bytes kept from each end of a command's output. The end usually explains a failure, and the start
     /// has a plugin's findings.
-    pub(super) const OUTPUT: usize = 512;
+    pub(super) const EXCERPT_BYTES: usize = 512;
     /// The time allowed for killing the command's processes.
-    pub(super) const ENDING: Duration = Duration::from_secs(5);
+    pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time allowed for reading output that is still in the pipe after its writers were killed.
-    pub(super) const DRAIN: Duration = Duration::from_millis(200);
+    pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 }
 
 /// The outcome of a hook or probe command.
@@ -65,53 +65,53 @@ pub(crate) async fn run(
         group.create()?;
     }
     let group = group.map(|group| group.path().to_path_buf());
-    let mut started = tokio::process::Command::from(target.roots.host().launcher().entering(group, command)?);
-    started.env(MARK, target.roots.mark(target.run)).envs(env).current_dir("/");
+    let mut process = tokio::process::Command::from(target.roots.host().launcher().entering(group, command)?);
+    process.env(MARK, target.roots.mark(target.run)).envs(env).current_dir("/");
     #[cfg(debug_assertions)]
-    started.env_remove("REMUDA_FAILPOINTS");
-    started.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    started.kill_on_drop(true);
-    let mut child = match orphans::spawn(|| started.spawn(), |child| child.id()) {
+    process.env_remove("REMUDA_FAILPOINTS");
+    process.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    process.kill_on_drop(true);
+    let mut child = match orphans::spawn(|| process.spawn(), |child| child.id()) {
         Ok(child) => child,
         Err(error) => {
-            sweep(target).await;
+            kill_leftovers(target).await;
             return Err(error);
         }
     };
-    let out = tokio::spawn(keep(child.stdout.take()));
-    let err = tokio::spawn(keep(child.stderr.take()));
+    let out = tokio::spawn(read_excerpt(child.stdout.take()));
+    let err = tokio::spawn(read_excerpt(child.stderr.take()));
 
     let status = tokio::select! {
         status = child.wait() => status.map(Some),
         () = tokio::time::sleep(timeout) => Ok(None),
         () = cancel.cancelled() => Ok(None),
     };
-    let kept = sweep(target).await;
+    let tally = kill_leftovers(target).await;
     let status = status?;
     if status.is_none() {
         // The sweep may have missed the child if it had not yet joined its cgroup or called exec.
         let _ = child.start_kill();
         child.wait().await?;
     }
-    let itself = u64::from(status.is_none());
-    let (out, err) = (words(out).await, words(err).await);
+    let killed_main_process = u64::from(status.is_none());
+    let (out, err) = (finish_reading(out).await, finish_reading(err).await);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let output = format!("{}{}", text(&out.tail), text(&err.tail)).trim().to_owned();
     Ok(CommandResult {
         status,
         output,
         head: text(&out.head),
-        removed: kept.removed.saturating_sub(itself),
-        left: kept.left,
+        removed: tally.removed.saturating_sub(killed_main_process),
+        left: tally.left,
     })
 }
 
 /// Kills every process that is in the run's cgroup or has its mark, then removes the cgroup.
-async fn sweep(target: &Target) -> Tally {
+async fn kill_leftovers(target: &Target) -> Tally {
     let scope = Scope { roots: target.roots.clone(), tokens: target.run..=target.run };
     let swept = tokio::task::spawn_blocking(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
-        let control = Control::new(limits::ENDING, &CancellationToken::new());
+        let control = Control::new(limits::KILL_TIMEOUT, &CancellationToken::new());
         let mut tally = Tally::default();
         let ended = strays::end_strays(&scope, &control, &mut tally).and_then(|()| remove_groups(&scope));
         if let Err(error) = ended {
@@ -141,10 +141,10 @@ struct OutputExcerpt {
     tail: Vec<u8>,
 }
 
-async fn words(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {
+async fn finish_reading(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {
     let abort = reading.abort_handle();
-    match tokio::time::timeout(limits::DRAIN, reading).await {
-        Ok(Ok(kept)) => kept,
+    match tokio::time::timeout(limits::DRAIN_TIMEOUT, reading).await {
+        Ok(Ok(excerpt)) => excerpt,
         Ok(Err(_)) | Err(_) => {
             abort.abort();
             OutputExcerpt::default()
@@ -153,16 +153,16 @@ async fn words(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt
 }
 
 /// Reads a pipe to the end, keeping its first and last bytes.
-async fn keep(pipe: Option<impl AsyncRead + Unpin>) -> OutputExcerpt {
-    let mut kept = OutputExcerpt::default();
-    let Some(mut pipe) = pipe else { return kept };
-    let mut piece = [0; 4096];
-    while let Ok(count @ 1..) = pipe.read(&mut piece).await {
-        let room = limits::OUTPUT - kept.head.len();
-        kept.head.extend_from_slice(&piece[..count.min(room)]);
-        kept.tail.extend_from_slice(&piece[..count]);
-        let surplus = kept.tail.len().saturating_sub(limits::OUTPUT);
-        kept.tail.drain(..surplus);
+async fn read_excerpt(pipe: Option<impl AsyncRead + Unpin>) -> OutputExcerpt {
+    let mut excerpt = OutputExcerpt::default();
+    let Some(mut pipe) = pipe else { return excerpt };
+    let mut chunk = [0; 4096];
+    while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
+        let room = limits::EXCERPT_BYTES - excerpt.head.len();
+        excerpt.head.extend_from_slice(&chunk[..count.min(room)]);
+        excerpt.tail.extend_from_slice(&chunk[..count]);
+        let surplus = excerpt.tail.len().saturating_sub(limits::EXCERPT_BYTES);
+        excerpt.tail.drain(..surplus);
     }
-    kept
+    excerpt
 }

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * Steps only sleep through [`Control::pause`] and [`Control::await_ends`].
+//! * Steps only sleep through [`Control::pause`] and [`Control::wait_for_exits`].
 
 use std::io;
 use std::path::Path;
@@ -20,12 +20,12 @@ mod limits {
     use std::time::Duration;
 
     /// How often a sleeping step checks for cancellation.
-    pub(super) const LOOK: Duration = Duration::from_millis(10);
+    pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
     /// The longest sleep between two polls.
-    pub(super) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+    pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(20);
     /// How many times a wait may end early because all the awaited processes exited. Without a limit, a job that starts
     /// processes as fast as they die would make the agent scan in a busy loop.
-    pub(super) const AT_ONCE: u32 = 10;
+    pub(super) const MAX_EARLY_WAKEUPS: u32 = 10;
 }
 
 /// The reason that a cleaning step did not finish.
@@ -64,8 +64,8 @@ pub(crate) struct Control {
 impl Control {
     /// Creates a control whose deadline is `timeout` from now.
     pub(crate) fn new(timeout: Duration, cancel: &CancellationToken) -> Self {
-        let far = Duration::from_secs(365 * 24 * 3600);
-        Self { deadline: Instant::now() + timeout.min(far), cancel: cancel.clone() }
+        let max_timeout = Duration::from_secs(365 * 24 * 3600);
+        Self { deadline: Instant::now() + timeout.min(max_timeout), cancel: cancel.clone() }
     }
 
     /// Fails if the step has been cancelled or has passed its deadline.
@@ -86,18 +86,18 @@ impl Control {
             if left.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(limits::LOOK));
+            std::thread::sleep(left.min(limits::CANCEL_CHECK_INTERVAL));
         }
     }
 
     /// Waits for all of these processes to exit, for at most one poll interval. Returns `false` if some are still
     /// running, and fails if the step is cancelled or times out.
-    fn await_ends(&self, ids: &[Id]) -> Result<bool, StepError> {
-        let until = Instant::now() + limits::BETWEEN_LOOKS;
+    fn wait_for_exits(&self, ids: &[Id]) -> Result<bool, StepError> {
+        let until = Instant::now() + limits::MAX_POLL_INTERVAL;
         loop {
             self.check()?;
             let left = until.saturating_duration_since(Instant::now());
-            if endings::wait(ids, left.min(limits::LOOK))? {
+            if endings::wait(ids, left.min(limits::CANCEL_CHECK_INTERVAL))? {
                 return Ok(true);
             }
             if left.is_zero() {
@@ -122,28 +122,28 @@ impl Control {
 pub(crate) struct Backoff {
     next: Duration,
     /// The number of waits that ended early because the awaited processes exited.
-    early: u32,
+    early_wakeups: u32,
 }
 
 impl Backoff {
     /// Creates a backoff that starts with the shortest delay.
     pub(crate) fn new() -> Self {
-        Self { next: Duration::from_micros(500), early: 0 }
+        Self { next: Duration::from_micros(500), early_wakeups: 0 }
     }
 
     /// Sleeps for the current delay and doubles the next one.
     pub(crate) fn wait(&mut self, control: &Control) -> Result<(), StepError> {
         let time = self.next;
-        self.next = (time * 2).min(limits::BETWEEN_LOOKS);
+        self.next = (time * 2).min(limits::MAX_POLL_INTERVAL);
         control.pause(time)
     }
 
     /// Sleeps once, waking early if all of these processes exit. Set `use_pidfd` if the kernel supports pidfds.
-    pub(crate) fn wait_for(&mut self, ids: &[Id], by_handle: bool, control: &Control) -> Result<(), StepError> {
-        if !by_handle || ids.is_empty() || self.early >= limits::AT_ONCE {
+    pub(crate) fn wait_for(&mut self, ids: &[Id], use_pidfd: bool, control: &Control) -> Result<(), StepError> {
+        if !use_pidfd || ids.is_empty() || self.early_wakeups >= limits::MAX_EARLY_WAKEUPS {
             return self.wait(control);
         }
-        self.early += u32::from(control.await_ends(ids)?);
+        self.early_wakeups += u32::from(control.wait_for_exits(ids)?);
         Ok(())
     }
 }

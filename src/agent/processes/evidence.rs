@@ -11,9 +11,9 @@ pub(crate) const EVIDENCE_BYTES: usize = 1024;
 
 mod limits {
     /// The maximum number of examples kept per keyword. Further occurrences are only counted.
-    pub(super) const EXAMPLES: usize = 6;
+    pub(super) const MAX_EXAMPLES: usize = 6;
     /// The maximum length of one example, in bytes.
-    pub(super) const EXAMPLE: usize = 120;
+    pub(super) const MAX_EXAMPLE_BYTES: usize = 120;
 }
 
 /// A cleaning step's observations, as keywords with counts and examples.
@@ -21,7 +21,7 @@ mod limits {
 pub(crate) struct Evidence {
     /// An optional sentence that is shown before the keywords.
     sentence: String,
-    words: BTreeMap<String, Observation>,
+    observations: BTreeMap<String, Observation>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,18 +32,18 @@ struct Observation {
 
 impl Evidence {
     /// Adds `count` to a keyword's total. A count of zero records nothing.
-    pub(crate) fn count(&mut self, word: &str, count: u64) {
+    pub(crate) fn count(&mut self, keyword: &str, count: u64) {
         if count > 0 {
-            self.words.entry(word.to_owned()).or_default().count += count;
+            self.observations.entry(keyword.to_owned()).or_default().count += count;
         }
     }
 
     /// Counts one occurrence of a keyword, with an example.
-    pub(crate) fn note(&mut self, word: &str, example: impl Into<String>) {
-        let seen = self.words.entry(word.to_owned()).or_default();
+    pub(crate) fn note(&mut self, keyword: &str, example: impl Into<String>) {
+        let seen = self.observations.entry(keyword.to_owned()).or_default();
         seen.count += 1;
-        let example = cut(&example.into(), limits::EXAMPLE).to_owned();
-        if seen.examples.len() < limits::EXAMPLES && !seen.examples.contains(&example) {
+        let example = cut(&example.into(), limits::MAX_EXAMPLE_BYTES).to_owned();
+        if seen.examples.len() < limits::MAX_EXAMPLES && !seen.examples.contains(&example) {
             seen.examples.push(example);
         }
     }
@@ -58,27 +58,27 @@ impl Evidence {
         if !other.sentence.is_empty() {
             self.sentence = other.sentence;
         }
-        for (word, seen) in other.words {
-            let mine = self.words.entry(word).or_default();
+        for (keyword, seen) in other.observations {
+            let mine = self.observations.entry(keyword).or_default();
             mine.count += seen.count;
-            let room = limits::EXAMPLES.saturating_sub(mine.examples.len());
+            let room = limits::MAX_EXAMPLES.saturating_sub(mine.examples.len());
             mine.examples.extend(seen.examples.into_iter().take(room));
         }
     }
 
     /// Formats the evidence as `keyword=count [example, example]; ...`.
     pub(crate) fn text(&self) -> String {
-        let words = self.words.iter().map(|(word, seen)| match seen.examples.as_slice() {
-            [] => format!("{word}={}", seen.count),
-            examples => format!("{word}={} [{}]", seen.count, examples.join(", ")),
+        let observations = self.observations.iter().map(|(keyword, seen)| match seen.examples.as_slice() {
+            [] => format!("{keyword}={}", seen.count),
+            examples => format!("{keyword}={} [{}]", seen.count, examples.join(", ")),
         });
         let sentence = Some(self.sentence.clone()).filter(|sentence| !sentence.is_empty());
-        let text = sentence.into_iter().chain(words).collect::<Vec<_>>().join("; ");
+        let text = sentence.into_iter().chain(observations).collect::<Vec<_>>().join("; ");
         if text.len() <= EVIDENCE_BYTES {
             return text;
         }
-        let mark = " ...";
-        format!("{}{mark}", cut(&text, EVIDENCE_BYTES - mark.len()))
+        let ellipsis = " ...";
+        format!("{}{ellipsis}", cut(&text, EVIDENCE_BYTES - ellipsis.len()))
     }
 }
 

@@ -119,7 +119,7 @@ impl Scope {
 
     /// Scans by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
     pub(crate) fn family(&self) -> io::Result<ProcessScan> {
-        Search::of_family(self)?.family()
+        Search::for_family_scan(self)?.family()
     }
 
     /// Scans using every kind of proof.
@@ -142,7 +142,7 @@ impl Scope {
     }
 
     /// Like [`Self::everyone`], for use after all processes of [`ProcessScan::user`] have been killed.
-    pub(crate) fn everyone_after_a_sweep(&self) -> io::Result<ProcessScan> {
+    pub(crate) fn everyone_after_sweep(&self) -> io::Result<ProcessScan> {
         let mut found = Search::new(self)?.everyone(false)?;
         found.sure |= found.user.is_some();
         Ok(found)
@@ -164,9 +164,9 @@ impl Scope {
         let Unmarked { before, unread } = UNMARKED.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
         let since = records.iter().map(|record| record.supervisor.start).fold(before, u64::min);
         let mut listing = listing::began_since(since)?;
-        let (again, older) = listing.older.into_iter().partition(|id| unread.contains(id));
+        let (to_retry, older) = listing.older.into_iter().partition(|id| unread.contains(id));
         listing.older = older;
-        for id in again {
+        for id in to_retry {
             listing.processes.extend(process::read(id.pid)?.filter(|process| process.id == id));
         }
         Ok(listing)
@@ -194,14 +194,14 @@ impl Scope {
 struct Search<'a> {
     scope: &'a Scope,
     all: Vec<Process>,
-    spared: HashSet<process::Pid>,
+    own_ancestors: HashSet<process::Pid>,
     records: Vec<SupervisorRecord>,
     found: ProcessScan,
     seen: HashSet<Id>,
     /// Processes that predate the lease and are known to be unrelated to the worker.
     older: Vec<Id>,
     /// Processes that start or supervise another worker's jobs.
-    anothers: HashSet<Id>,
+    other_workers: HashSet<Id>,
 }
 
 impl<'a> Search<'a> {
@@ -209,56 +209,56 @@ impl<'a> Search<'a> {
         let records = scope.records()?;
         // List processes after reading the records, so that any process in a record is either listed or already gone.
         let listing = scope.listing(&records)?;
-        Ok(Self::among(scope, records, listing, &process::ancestry()?))
+        Ok(Self::from_listing(scope, records, listing, &process::ancestry()?))
     }
 
     /// Prepares a scan by cgroup and ancestry. If no process can leave its cgroup, the rest of the host is not listed.
-    fn of_family(scope: &'a Scope) -> io::Result<Self> {
+    fn for_family_scan(scope: &'a Scope) -> io::Result<Self> {
         let records = scope.records()?;
-        let line = process::ancestry()?;
+        let ancestors = process::ancestry()?;
         // The caller empties and removes the cgroups, and none of the job's processes can be outside them.
         if scope.user(&records).is_none() || !records.iter().all(|record| record.grouped) {
-            return Ok(Self::among(scope, records, process::all()?, &line));
+            return Ok(Self::from_listing(scope, records, process::all()?, &ancestors));
         }
-        let mut processes = line.clone();
+        let mut processes = ancestors.clone();
         for id in records.iter().flat_map(|record| [Some(record.supervisor), record.init, record.main]).flatten() {
             processes.extend(process::read(id.pid)?);
         }
-        Ok(Self::among(scope, records, Listing { processes, older: Vec::new(), settled: true }, &line))
+        Ok(Self::from_listing(scope, records, Listing { processes, older: Vec::new(), settled: true }, &ancestors))
     }
 
     /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
-    fn among(scope: &'a Scope, records: Vec<SupervisorRecord>, listing: Listing, line: &[Process]) -> Self {
+    fn from_listing(scope: &'a Scope, records: Vec<SupervisorRecord>, listing: Listing, ancestors: &[Process]) -> Self {
         let Listing { processes: all, older, settled } = listing;
-        let spared = process::ancestors_in(line);
+        let own_ancestors = process::ancestors_in(ancestors);
         let newest = all.iter().map(|process| process.id.start).chain(older.iter().map(|id| id.start)).max();
         let (user, newest) = (scope.user(&records), newest.filter(|_| settled));
         let found = ProcessScan { sure: settled, user, newest, ..ProcessScan::default() };
-        Self { scope, all, spared, records, found, seen: HashSet::new(), older, anothers: HashSet::new() }
+        Self { scope, all, own_ancestors, records, found, seen: HashSet::new(), older, other_workers: HashSet::new() }
     }
 
     fn family(mut self) -> io::Result<ProcessScan> {
-        self.look_at_supervisors();
-        self.look_at_groups(true)?;
-        self.look_at_descent();
+        self.add_supervisors();
+        self.add_by_cgroup(true)?;
+        self.add_by_ancestry();
         Ok(self.found)
     }
 
     fn everyone(mut self, bystanders: bool) -> io::Result<ProcessScan> {
-        self.look_at_supervisors();
-        self.look_at_groups(false)?;
-        self.look_at_descent();
-        self.look_at_orphans();
+        self.add_supervisors();
+        self.add_by_cgroup(false)?;
+        self.add_by_ancestry();
+        self.add_adopted_orphans();
         let users = self.users();
-        self.look_at_marks();
-        self.look_at_users(&users)?;
-        self.look_at_ties(bystanders);
-        self.look_at_descent_of_found();
-        self.found.sure &= self.all_stayed();
+        self.add_by_mark();
+        self.add_by_user(&users)?;
+        self.add_by_open_paths(bystanders);
+        self.add_descendants_of_matches();
+        self.found.sure &= self.unrelated_orphans_are_alive();
         Ok(self.found)
     }
 
-    fn look_at_supervisors(&mut self) {
+    fn add_supervisors(&mut self) {
         let living: HashSet<Id> =
             self.all.iter().filter(|process| process.is_alive()).map(|process| process.id).collect();
         // A sandbox's init process counts as a supervisor, because it too exits once the job's last process has.
@@ -269,7 +269,7 @@ impl<'a> Search<'a> {
 
     /// Adds the processes in the scope's cgroups. If `spares_roots` is set, only the job's descendants count in a fresh
     /// root, because its network and daemons must serve the job until it ends.
-    fn look_at_groups(&mut self, spares_roots: bool) -> io::Result<()> {
+    fn add_by_cgroup(&mut self, spares_roots: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
             // Usually the job has ended, and one file confirms that for the whole cgroup subtree.
@@ -297,7 +297,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    fn look_at_descent(&mut self) {
+    fn add_by_ancestry(&mut self) {
         let roots: Vec<Id> =
             self.records.iter().flat_map(|record| [Some(record.supervisor), record.main]).flatten().collect();
         let descendants = process::descendants(&self.all, &roots);
@@ -311,7 +311,7 @@ impl<'a> Search<'a> {
 
     /// Adds the orphans of killed supervisors. They are now this agent's children, provided that this agent started the
     /// supervisor.
-    fn look_at_orphans(&mut self) {
+    fn add_adopted_orphans(&mut self) {
         let roots = &self.scope.roots;
         let me = process::own().ok();
         let (mut ours, mut unknown_orphans) = (false, Vec::new());
@@ -331,9 +331,9 @@ impl<'a> Search<'a> {
         let (mark, own_mark) = (format!("{MARK}=").into_bytes(), roots.mark_prefix());
         for orphan in orphans::orphans(&self.all).filter(|_| ours).unwrap_or_default() {
             // Leave an orphan alone if its mark says that it belongs to another worker.
-            let of_another = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
+            let is_other_workers = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
                 && !matches!(process::environment_entry(orphan.id.pid, &own_mark), Ok(Some(_)));
-            if !of_another {
+            if !is_other_workers {
                 self.add(orphan, "orphan");
             }
         }
@@ -341,7 +341,7 @@ impl<'a> Search<'a> {
 
     /// Adds the descendants of the processes found so far. This covers the children of a supervisor that has no record
     /// and was only found by its mark.
-    fn look_at_descent_of_found(&mut self) {
+    fn add_descendants_of_matches(&mut self) {
         let roots: Vec<Id> = self.found.processes.iter().map(|(process, _)| process.id).collect();
         let descendants = process::descendants(&self.all, &roots);
         for process in self.all.clone() {
@@ -367,15 +367,15 @@ impl<'a> Search<'a> {
         users
     }
 
-    fn look_at_marks(&mut self) {
+    fn add_by_mark(&mut self) {
         let roots = &self.scope.roots;
         let (prefix, any_mark) = (roots.mark_prefix(), format!("{MARK}=").into_bytes());
         // Trust marks only on processes of the worker's user or the agent's, which runs supervisors and hooks.
-        let believed = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
+        let trusted_users = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
         for process in self.all.clone() {
             let pid = process.id.pid;
-            if believed
-                .is_some_and(|believed| process::effective_user(pid).is_some_and(|user| !believed.contains(&user)))
+            if trusted_users
+                .is_some_and(|trusted_users| process::effective_user(pid).is_some_and(|user| !trusted_users.contains(&user)))
             {
                 continue;
             }
@@ -391,7 +391,7 @@ impl<'a> Search<'a> {
                     }
                     // A job could forge another worker's mark, but its user still identifies it.
                     None if roots.uid().is_some() && environment.entry(&any_mark).is_some() => {
-                        self.anothers.insert(process.id);
+                        self.other_workers.insert(process.id);
                     }
                     None => {}
                 },
@@ -405,7 +405,7 @@ impl<'a> Search<'a> {
 
     /// Adds the processes of the worker's dedicated user. The user does not say which lease a process is from, so this
     /// only applies if the scope covers all of them.
-    fn look_at_users(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
+    fn add_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
         let tokens = &self.scope.tokens;
         if *tokens.start() > 0 || self.scope.roots.epochs()?.last().is_some_and(|newest| newest > tokens.end()) {
@@ -422,31 +422,31 @@ impl<'a> Search<'a> {
 
     /// Adds processes that are newer than a lease and use its directories. Older processes are not leftovers, and their
     /// open files are not inspected, because on a busy host that would take longer than the rest of the return.
-    fn look_at_ties(&mut self, bystanders: bool) {
+    fn add_by_open_paths(&mut self, bystanders: bool) {
         let mut records = std::mem::take(&mut self.records);
         // A lease's age is that of its first execution.
         records.sort_unstable_by_key(|record| (record.epoch, record.supervisor.start));
         records.dedup_by_key(|record| record.epoch);
         for record in records {
             let lease = self.scope.roots.lease(record.epoch);
-            let folders: [PathBuf; 3] = [lease.work(), lease.home(), lease.tmp()];
-            let looks_in = |id: &&Id| !self.spared.contains(&id.pid) && process::is_in(id.pid, &folders);
-            let older = self.older.iter().filter(|_| bystanders).filter(looks_in);
+            let directories: [PathBuf; 3] = [lease.work(), lease.home(), lease.tmp()];
+            let is_bystander = |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
+            let older = self.older.iter().filter(|_| bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
             for process in self.all.clone() {
                 let younger = process.id.start >= record.supervisor.start;
-                let counts =
-                    process.is_alive() && !self.seen.contains(&process.id) && !self.anothers.contains(&process.id);
-                if !counts || !(younger || bystanders) {
+                let is_candidate =
+                    process.is_alive() && !self.seen.contains(&process.id) && !self.other_workers.contains(&process.id);
+                if !is_candidate || !(younger || bystanders) {
                     continue;
                 }
                 if !younger {
-                    if !self.spared.contains(&process.id.pid) && process::is_in(process.id.pid, &folders) {
+                    if !self.own_ancestors.contains(&process.id.pid) && process::has_cwd_below(process.id.pid, &directories) {
                         self.found.bystanders.push(process);
                     }
                     continue;
                 }
-                match process::ties(process.id.pid, &folders) {
+                match process::ties(process.id.pid, &directories) {
                     Ok(Some(tie)) => self.add(process, tie),
                     Ok(None) => {}
                     Err(_) => self.found.unreadable += 1,
@@ -460,16 +460,16 @@ impl<'a> Search<'a> {
     ///
     /// The child of a live, unrelated process is itself unrelated. A child of init or another subreaper could have come
     /// from anywhere.
-    fn all_stayed(&self) -> bool {
+    fn unrelated_orphans_are_alive(&self) -> bool {
         let own = rustix::process::getpid().as_raw_nonzero().get();
-        let takes_orphans = |pid: process::Pid| pid <= 1 || (pid != own && self.spared.contains(&pid));
-        let mut judged = self.all.iter().filter(|process| process.is_alive() && !self.seen.contains(&process.id));
-        judged.all(|process| !takes_orphans(process.parent) || process::is_alive(process.id))
+        let is_reaper = |pid: process::Pid| pid <= 1 || (pid != own && self.own_ancestors.contains(&pid));
+        let mut unrelated = self.all.iter().filter(|process| process.is_alive() && !self.seen.contains(&process.id));
+        unrelated.all(|process| !is_reaper(process.parent) || process::is_alive(process.id))
     }
 
     fn add(&mut self, process: Process, proof: &'static str) {
-        let counts = process.is_alive() && !process.kernel && !self.spared.contains(&process.id.pid);
-        if counts && self.seen.insert(process.id) {
+        let is_candidate = process.is_alive() && !process.kernel && !self.own_ancestors.contains(&process.id.pid);
+        if is_candidate && self.seen.insert(process.id) {
             self.found.processes.push((process, proof));
         }
     }
@@ -481,18 +481,18 @@ mod tests {
     use crate::host::trial::Bench;
 
     #[test]
-    fn only_those_whose_marks_could_not_be_read_are_looked_at_again() {
+    fn rereads_only_old_processes_that_were_unreadable() {
         let bench = Bench::plain(&["cgroup"]);
         let scope = Scope { roots: bench.roots.clone(), tokens: 0..=1 };
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
-        let looks_at_it = |unread| {
+        let is_read = |unread| {
             UNMARKED.lock().insert(scope.roots.mark_prefix(), Unmarked { before: u64::MAX, unread });
             scope.listing(&[]).unwrap().processes.iter().any(|process| process.id == id)
         };
-        let looked = (looks_at_it(HashSet::new()), looks_at_it(HashSet::from([id])));
+        let results = (is_read(HashSet::new()), is_read(HashSet::from([id])));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(looked, (false, true));
+        assert_eq!(results, (false, true));
     }
 }

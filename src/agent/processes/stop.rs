@@ -41,32 +41,32 @@ pub(super) mod limits {
     use std::time::Duration;
 
     /// The time allowed for a supervisor to record a job's exit once its processes are gone, which takes one sync.
-    pub(super) const RECORDING: Duration = Duration::from_millis(1500);
+    pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
-    pub(super) const CLAIMING: Duration = Duration::from_millis(1500);
+    pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time allowed for stopping a lease, in addition to the grace period.
-    pub(super) const AFTER_GRACE: Duration = Duration::from_secs(10);
+    pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
     /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
     /// that is forking.
-    pub(in super::super) const LOOKS: u32 = 2;
+    pub(in super::super) const REQUIRED_EMPTY_SCANS: u32 = 2;
 }
 
 /// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
-pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
-    let mut stopping = Termination::new(scope, control, ended);
-    stopping.forbid()?;
-    let _mounts = stopping.hold_roots()?;
+pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+    let mut termination = Termination::new(scope, control, tally);
+    termination.forbid()?;
+    let _mounts = termination.hold_roots()?;
     // Usually the job has exited before its lease ends, and there is nothing to signal.
-    let mut found = stopping.look()?;
+    let mut found = termination.scan()?;
     if !found.proves_empty() {
-        stopping.thaw_and_hang_up()?;
-        let left = stopping.ask(grace)?;
+        termination.thaw_and_hang_up()?;
+        let left = termination.terminate_gracefully(grace)?;
         failpoint::hit("agent.stop.after_term");
-        let left = stopping.kill(left)?;
+        let left = termination.kill(left)?;
         failpoint::hit("agent.stop.after_kill");
-        found = stopping.wait_for_supervisors(left)?;
+        found = termination.wait_for_supervisors(left)?;
     }
-    stopping.observe(found)
+    termination.verify_stopped(found)
 }
 
 /// Stops one lease's processes without cleaning up after them. Returns `true` if none was observed to be left.
@@ -74,7 +74,7 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mu
 /// Nothing can be started under the lease afterwards. To abort, cancel the token and await the future.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
     let scope = scope_of(lease)?;
-    let control = Control::new(grace + limits::AFTER_GRACE, cancel);
+    let control = Control::new(grace + limits::TIMEOUT_AFTER_GRACE, cancel);
     let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut Tally::default()));
     match stopped.await.map_err(io::Error::other)? {
         Ok(()) => Ok(true),
@@ -92,29 +92,29 @@ pub(crate) fn end_job_processes(
     lease: &LeasePaths,
     grace: Duration,
     control: &Control,
-    ended: &mut Tally,
+    tally: &mut Tally,
     has_next_command: impl Fn() -> bool,
 ) -> Result<(), StepError> {
     let scope = scope_of(lease)?;
-    let mut stopping = Termination::new(&scope, control, ended);
+    let mut termination = Termination::new(&scope, control, tally);
     let kill_at = Instant::now() + grace;
     let mut backoff = Backoff::new();
     let mut has_woken_job = false;
     loop {
-        let found = stopping.look()?;
+        let found = termination.scan()?;
         if (found.sure && found.processes.is_empty()) || has_next_command() {
             return Ok(());
         }
         if !std::mem::replace(&mut has_woken_job, true) {
-            stopping.thaw_and_hang_up()?;
+            termination.thaw_and_hang_up()?;
         }
         if Instant::now() < kill_at {
-            stopping.terminate_each(&found)?;
+            termination.terminate_each(&found)?;
         } else {
             // Killing the job's cgroup would take a fresh root down with it.
-            stopping.kill_each(&found)?;
+            termination.kill_each(&found)?;
         }
-        stopping.wait_for_processes(&found, &mut backoff)?;
+        termination.wait_for_processes(&found, &mut backoff)?;
     }
 }
 
@@ -142,18 +142,18 @@ impl Drop for HeldMounts {
 struct Termination<'a> {
     scope: &'a Scope,
     control: &'a Control,
-    ended: &'a mut Tally,
+    tally: &'a mut Tally,
     /// The processes that have been sent SIGTERM.
     terminated: HashSet<Id>,
     /// The processes that have been killed, individually or with their cgroup.
     killed: HashSet<Id>,
     /// Every process found so far, excluding supervisors.
-    met: HashSet<Id>,
+    seen: HashSet<Id>,
 }
 
 impl<'a> Termination<'a> {
-    fn new(scope: &'a Scope, control: &'a Control, ended: &'a mut Tally) -> Self {
-        Self { scope, control, ended, terminated: HashSet::new(), killed: HashSet::new(), met: HashSet::new() }
+    fn new(scope: &'a Scope, control: &'a Control, tally: &'a mut Tally) -> Self {
+        Self { scope, control, tally, terminated: HashSet::new(), killed: HashSet::new(), seen: HashSet::new() }
     }
 
     /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
@@ -180,9 +180,9 @@ impl<'a> Termination<'a> {
 
     fn kill_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
         for (process, proof) in &found.processes {
-            kill(self.scope, process, proof, &mut self.ended.evidence)?;
+            kill(self.scope, process, proof, &mut self.tally.evidence)?;
             if self.killed.insert(process.id) {
-                self.ended.evidence.note("killed", process.shown());
+                self.tally.evidence.note("killed", process.shown());
             }
         }
         Ok(())
@@ -195,12 +195,12 @@ impl<'a> Termination<'a> {
     fn forbid(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
-            let (until, mut backoff) = (Instant::now() + limits::CLAIMING, Backoff::new());
+            let (deadline, mut backoff) = (Instant::now() + limits::CLAIM_TIMEOUT, Backoff::new());
             let mut is_noted = false;
             while !supervisor::forbid(&lease)? {
-                if Instant::now() >= until {
+                if Instant::now() >= deadline {
                     if !std::mem::replace(&mut is_noted, true) {
-                        self.ended.evidence.note("kept-locked", format!("lease {epoch}"));
+                        self.tally.evidence.note("kept-locked", format!("lease {epoch}"));
                     }
                     let found = self.scope.everyone()?;
                     let left = self.kill(found)?;
@@ -217,9 +217,9 @@ impl<'a> Termination<'a> {
     fn hold_roots(&self) -> io::Result<HeldMounts> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
-            let maker = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
-            match maker.map(|maker| (maker, Made::read(&lease.folder().join(ROOT)))) {
-                Some((maker, None)) => maker.kill(true)?,
+            let root_group = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
+            match root_group.map(|root_group| (root_group, Made::read(&lease.folder().join(ROOT)))) {
+                Some((root_group, None)) => root_group.kill(true)?,
                 Some((_, Some(made))) => {
                     held.0
                         .extend(made.living().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
@@ -231,12 +231,12 @@ impl<'a> Termination<'a> {
     }
 
     /// Sends SIGTERM and SIGCONT, then waits up to `grace` for the processes to exit. Returns the last scan.
-    fn ask(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
-        let until = Instant::now() + grace;
+    fn terminate_gracefully(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
+        let deadline = Instant::now() + grace;
         let mut backoff = Backoff::new();
         loop {
-            let found = self.look()?;
-            if (found.sure && found.processes.is_empty()) || Instant::now() >= until {
+            let found = self.scan()?;
+            if (found.sure && found.processes.is_empty()) || Instant::now() >= deadline {
                 return Ok(found);
             }
             self.terminate_each(&found)?;
@@ -246,100 +246,100 @@ impl<'a> Termination<'a> {
 
     /// Sends SIGKILL until none of the job's processes is left. Returns the last scan.
     fn kill(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
         loop {
             if found.sure && found.processes.is_empty() {
                 return Ok(found);
             }
             for group in self.scope.groups()? {
-                group.child("job").kill(at_once)?;
+                group.child("job").kill(has_kill_file)?;
             }
             self.kill_each(&found)?;
             self.wait_for_processes(&found, &mut backoff)?;
-            found = self.look()?;
+            found = self.scan()?;
         }
     }
 
     /// Waits for the supervisors to exit, which they do once they have no children, and kills any that take too long.
     /// Returns the last scan.
     fn wait_for_supervisors(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
-        let until = Instant::now() + limits::RECORDING;
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
+        let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         let mut backoff = Backoff::new();
         loop {
             if found.supervisors.is_empty() {
                 return Ok(found);
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 for group in self.scope.groups()? {
-                    group.kill(at_once)?;
+                    group.kill(has_kill_file)?;
                 }
                 for id in found.supervisors.iter().copied() {
                     if found.sure && found.processes.is_empty() {
-                        record_end_of(self.scope, id);
+                        record_finished(self.scope, id);
                     }
                     self.send(id, Signal::KILL)?;
-                    self.ended.evidence.count("supervisors-killed", 1);
+                    self.tally.evidence.count("supervisors-killed", 1);
                 }
             }
-            backoff.wait_for(&found.supervisors, self.by_handle(), self.control)?;
-            found = self.look()?;
+            backoff.wait_for(&found.supervisors, self.has_pidfd(), self.control)?;
+            found = self.scan()?;
         }
     }
 
     /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `found` is the
     /// scan made after the last signal.
-    fn observe(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
+    fn verify_stopped(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
-        let mut looks = 0;
+        let mut empty_scans = 0;
         loop {
             let mut empty = found.proves_empty();
             for group in self.scope.groups()? {
                 if group.populated()? {
-                    group.kill(at_once)?;
+                    group.kill(has_kill_file)?;
                     empty = false;
                 } else if group.remove().is_err() {
                     // A process joined the cgroup after the check, or has not finished exiting.
                     empty = false;
                 }
             }
-            looks = match empty {
+            empty_scans = match empty {
                 // No process has the job's user, inside or outside the cgroups, so none can have been missed.
-                true if found.user.is_some_and(process::is_unused_user) => limits::LOOKS,
-                true => looks + 1,
+                true if found.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
+                true => empty_scans + 1,
                 false => 0,
             };
-            if looks >= limits::LOOKS {
+            if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
                 return Ok(());
             }
             backoff.wait(self.control)?;
-            found = self.look()?;
+            found = self.scan()?;
         }
     }
 
     /// Waits for the scanned processes to exit, but only briefly, because they may have started others.
     fn wait_for_processes(&self, found: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
         let ids: Vec<Id> = found.processes.iter().map(|(process, _)| process.id).collect();
-        backoff.wait_for(&ids, self.by_handle(), self.control)
+        backoff.wait_for(&ids, self.has_pidfd(), self.control)
     }
 
-    fn by_handle(&self) -> bool {
+    fn has_pidfd(&self) -> bool {
         self.scope.roots.host().capabilities().pidfd
     }
 
-    fn look(&mut self) -> Result<ProcessScan, StepError> {
+    fn scan(&mut self) -> Result<ProcessScan, StepError> {
         self.control.check()?;
         let found = self.scope.family()?;
-        self.met.extend(found.processes.iter().map(|(process, _)| process.id));
-        self.ended.left = found.processes.len() as u64 + found.supervisors.len() as u64;
-        self.ended.removed = (self.met.len() as u64).saturating_sub(found.processes.len() as u64);
+        self.seen.extend(found.processes.iter().map(|(process, _)| process.id));
+        self.tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
+        self.tally.removed = (self.seen.len() as u64).saturating_sub(found.processes.len() as u64);
         Ok(found)
     }
 
     fn send(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
-        send(self.scope, id, signal, &mut self.ended.evidence)
+        send(self.scope, id, signal, &mut self.tally.evidence)
     }
 }
 
@@ -348,16 +348,16 @@ impl<'a> Termination<'a> {
 /// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
 /// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
 pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
-    let hit = send(scope, process.id, Signal::KILL, evidence)?;
+    let was_delivered = send(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
-    if !hit && by_descent && process.session > 1 && process.session != process::session() {
+    if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
         process::kill_group(process.group);
     }
     Ok(())
 }
 
 /// Records, on behalf of a supervisor that is about to be killed, that it had no descendants left.
-pub(super) fn record_end_of(scope: &Scope, supervisor: Id) {
+pub(super) fn record_finished(scope: &Scope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
             finished::record_end(&execution.records());

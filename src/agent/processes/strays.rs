@@ -22,67 +22,67 @@ use rustix::process::Signal;
 use super::control::{Backoff, Control, StepError};
 use super::evidence::Tally;
 use super::search::Scope;
-use super::stop::{kill, limits, record_end_of, send};
+use super::stop::{kill, limits, record_finished, send};
 use crate::os::process;
 use crate::sandbox::sweep;
 
 /// Kills all remaining processes of the scope's leases.
-pub(crate) fn end_strays(scope: &Scope, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
-    let mut met = HashSet::new();
+pub(crate) fn end_strays(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+    let mut seen = HashSet::new();
     let mut bystanders = HashSet::new();
     let mut backoff = Backoff::new();
     let mut unreadable = 0;
-    let (mut empty, mut first, mut crowd) = (0, true, None);
+    let (mut empty_scans, mut is_first_scan, mut user_to_sweep) = (0, true, None);
     loop {
         control.check()?;
-        let found = match crowd {
-            _ if std::mem::take(&mut first) => scope.everyone_and_bystanders()?,
-            Some(uid) if sweep::end(scope.roots.host().launcher(), uid)? => scope.everyone_after_a_sweep()?,
+        let found = match user_to_sweep {
+            _ if std::mem::take(&mut is_first_scan) => scope.everyone_and_bystanders()?,
+            Some(uid) if sweep::end(scope.roots.host().launcher(), uid)? => scope.everyone_after_sweep()?,
             Some(_) | None => scope.everyone()?,
         };
         // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
         // scan.
-        crowd = crowd.or(found.user.filter(|_| !found.sure));
+        user_to_sweep = user_to_sweep.or(found.user.filter(|_| !found.sure));
         unreadable = unreadable.max(found.unreadable);
         for process in &found.bystanders {
             if bystanders.insert(process.id) {
-                ended.evidence.note("bystander", process.shown());
+                tally.evidence.note("bystander", process.shown());
             }
         }
         for (process, proof) in &found.processes {
-            if met.insert(process.id) {
-                ended.evidence.note(&format!("stray-by-{proof}"), process.shown());
+            if seen.insert(process.id) {
+                tally.evidence.note(&format!("stray-by-{proof}"), process.shown());
             }
-            kill(scope, process, proof, &mut ended.evidence)?;
+            kill(scope, process, proof, &mut tally.evidence)?;
         }
         for id in &found.supervisors {
-            met.insert(*id);
+            seen.insert(*id);
             if found.sure && found.processes.is_empty() {
-                record_end_of(scope, *id);
+                record_finished(scope, *id);
             }
-            send(scope, *id, Signal::KILL, &mut ended.evidence)?;
+            send(scope, *id, Signal::KILL, &mut tally.evidence)?;
         }
-        ended.left = found.processes.len() as u64 + found.supervisors.len() as u64;
-        ended.removed = (met.len() as u64).saturating_sub(ended.left);
-        empty = match found.proves_empty() {
-            true if found.user.is_some_and(process::is_unused_user) => limits::LOOKS,
-            true => empty + 1,
+        tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
+        tally.removed = (seen.len() as u64).saturating_sub(tally.left);
+        empty_scans = match found.proves_empty() {
+            true if found.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
+            true => empty_scans + 1,
             false => 0,
         };
-        if empty >= limits::LOOKS {
+        if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
             scope.remember(&found);
-            ended.evidence.count("unreadable", unreadable);
-            ended.left = found.unknown_orphans.len() as u64;
+            tally.evidence.count("unreadable", unreadable);
+            tally.left = found.unknown_orphans.len() as u64;
             for supervisor in found.unknown_orphans {
-                ended.evidence.note("killed-supervisor-left-unknown-processes", supervisor);
+                tally.evidence.note("killed-supervisor-left-unknown-processes", supervisor);
             }
             return Ok(());
         }
-        if !found.sure && ended.left == 0 {
+        if !found.sure && tally.left == 0 {
             // A process may have exited before we could inspect it, so count one as left until two scans show
             // otherwise.
-            ended.left = 1;
-            ended.evidence.count("unsure-looks", 1);
+            tally.left = 1;
+            tally.evidence.count("unsure-looks", 1);
         }
         backoff.wait(control)?;
     }

@@ -31,9 +31,9 @@ use crate::os::process::Pid;
 use crate::os::{process, record};
 
 /// The directory in which systemd records when each timer last fired, even if its service has since exited.
-const FIRED: &str = "/var/lib/systemd/timers";
+const TIMER_STAMP_DIRECTORY: &str = "/var/lib/systemd/timers";
 /// The services that update a host's packages automatically, and may thereby install unit files and scripts.
-const UPDATES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
+const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
 
 /// The CPU time used by each of the host's units before a job started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,9 +57,9 @@ pub(super) struct Activity {
 pub(super) fn note(roots: &Roots) -> io::Result<()> {
     let now = Activity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
-    let noted = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
+    let recorded = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
     // The record is meaningless after a reboot, so it need not be synced.
-    record::write_unsynced(&path(roots), &noted)
+    record::write_unsynced(&path(roots), &recorded)
 }
 
 /// Returns `true` if a job has started since the worker was last found clean.
@@ -80,40 +80,40 @@ impl Activity {
     pub(super) fn since(roots: &Roots) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
         // Treat a corrupt record like a missing one.
-        let noted = record::read::<CpuTimes>(&path(roots)).ok().flatten();
-        Ok(Self { before: noted.filter(|noted| noted.boot_id == boot_id), ..Self::now()? })
+        let recorded = record::read::<CpuTimes>(&path(roots)).ok().flatten();
+        Ok(Self { before: recorded.filter(|recorded| recorded.boot_id == boot_id), ..Self::now()? })
     }
 
     fn now() -> io::Result<Self> {
-        let Some(places) = UnitFolders::of_host()? else { return Ok(Self::default()) };
-        Ok(Self { units: places.units()?, ended: places.ended(), before: None })
+        let Some(directories) = UnitFolders::of_host()? else { return Ok(Self::default()) };
+        Ok(Self { units: directories.units()?, ended: directories.ended(), before: None })
     }
 
     /// Returns the units that a job may have started: containers, transient units, and services installed during the
     /// job.
-    pub(super) fn orders(&self) -> impl Iterator<Item = &String> {
-        let counts = move |(name, unit): &(&String, &Unit)| match unit.kind {
+    pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
+        let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
             Kind::Ordered => true,
-            Kind::Service => self.was_brought(Path::new("/"), name),
+            Kind::Service => self.was_installed_during_job(Path::new("/"), name),
             Kind::Session => false,
         };
-        self.units.iter().filter(counts).map(|(name, _)| name)
+        self.units.iter().filter(is_candidate).map(|(name, _)| name)
     }
 
     /// Returns who else may have started this container or unit: login sessions that ran anything, and services that
     /// started on their own.
-    pub(super) fn may_have_ordered(&self, ordered: &str) -> Vec<String> {
-        self.may_have_ordered_below(Path::new("/"), ordered)
+    pub(super) fn possible_starters(&self, requested: &str) -> Vec<String> {
+        self.possible_starters_in(Path::new("/"), requested)
     }
 
     /// Like [`Self::possible_starters`], for a host whose root directory is `root`.
-    fn may_have_ordered_below(&self, root: &Path, ordered: &str) -> Vec<String> {
-        let may = |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Session => self.was_at_work(name, unit),
-            Kind::Service => self.has_begun(name) && !self.began_for_a_job(root, name, ordered),
+    fn possible_starters_in(&self, root: &Path, requested: &str) -> Vec<String> {
+        let is_suspect = |(name, unit): &(&String, &Unit)| match unit.kind {
+            Kind::Session => self.was_active(name, unit),
+            Kind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
             Kind::Ordered => false,
         };
-        self.units.iter().filter(may).map(|(name, _)| name.clone()).collect()
+        self.units.iter().filter(is_suspect).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns `true` if this unit is an installed service, rather than a session, container or transient unit.
@@ -123,12 +123,12 @@ impl Activity {
 
     /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
     pub(super) fn updates(&self) -> Vec<String> {
-        self.updates_noted_in(Path::new(FIRED))
+        self.updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
     }
 
-    fn updates_noted_in(&self, fired: &Path) -> Vec<String> {
+    fn updates_recorded_in(&self, fired: &Path) -> Vec<String> {
         let Some(before) = &self.before else { return Vec::new() };
-        let is_update = |name: &str| UPDATES.iter().any(|update| name.contains(update));
+        let is_update = |name: &str| UPDATE_SERVICES.iter().any(|update| name.contains(update));
         let has_fired = |entry: &fs::DirEntry| {
             entry.metadata().and_then(|found| found.modified()).is_ok_and(|fired| fired >= before.at)
         };
@@ -138,45 +138,45 @@ impl Activity {
     }
 
     /// Returns `true` if any service or user program has exited since the job started.
-    pub(super) fn has_ended_any(&self) -> bool {
+    pub(super) fn has_any_exited(&self) -> bool {
         self.before.as_ref().is_some_and(|before| self.ended.is_more_than(before.ended))
     }
 
     /// Returns `true` if this process is in a unit that was idle during the job, or that only acts on request.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
         let unit = unit_of(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
-        unit.is_some_and(|(name, unit)| works_for_others(name) || !self.was_at_work(name, unit))
+        unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))
     }
 
-    fn was_at_work(&self, name: &str, unit: &Unit) -> bool {
+    fn was_active(&self, name: &str, unit: &Unit) -> bool {
         let before = self.before.as_ref().and_then(|before| before.used.get(name)).copied().flatten();
         unit.used.is_none() || unit.used != before
     }
 
-    fn has_begun(&self, name: &str) -> bool {
+    fn started_during_job(&self, name: &str) -> bool {
         self.before.as_ref().is_some_and(|before| !before.used.contains_key(name))
     }
 
     /// Returns `true` if this service started during the job and its unit file is new too.
-    fn was_brought(&self, root: &Path, name: &str) -> bool {
+    fn was_installed_during_job(&self, root: &Path, name: &str) -> bool {
         let service = name.rsplit('/').next().filter(|service| service.ends_with(".service"));
         let (Some(before), Some(service)) = (&self.before, service) else { return false };
         name.starts_with("system.slice/")
-            && !works_for_others(name)
-            && self.has_begun(name)
+            && !acts_only_on_request(name)
+            && self.started_during_job(name)
             && unit_files::is_brought_since(root, service, before.at)
     }
 
     /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
-    fn began_for_a_job(&self, root: &Path, name: &str, ordered: &str) -> bool {
+    fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
-        works_for_others(name) || daemons::only_obeys(root, name, ordered, before.at) || self.was_brought(root, name)
+        acts_only_on_request(name) || daemons::only_obeys(root, name, requested, before.at) || self.was_installed_during_job(root, name)
     }
 }
 
 /// Returns `true` for services that only act on request and leave nothing behind: systemd's own, and libvirt's lock and
 /// log daemons.
-fn works_for_others(unit: &str) -> bool {
+fn acts_only_on_request(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
 
@@ -200,13 +200,13 @@ impl Activity {
     }
 
     /// Returns the activity of an otherwise idle host with one new, active login session.
-    pub(super) fn with_session_in_a_test(name: &str) -> Self {
+    pub(super) fn with_session_for_test(name: &str) -> Self {
         let session = Unit { kind: Kind::Session, used: Some(1) };
         Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::in_a_test(false) }
     }
 
     /// Returns the activity of a host that is updating its packages and running this service and this container.
-    pub(super) fn amid_an_update_in_a_test(service: &str, container: &str) -> Self {
+    pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
         let units = [(service, Kind::Service), (container, Kind::Ordered)];
         let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
         let idle = Self::in_a_test(false);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_done_nothing_is_not_suspected() {
+    fn idle_units_are_not_suspected() {
         let now = [
             ("ssh.service", Kind::Service, 5),
             ("backup.service", Kind::Service, 7),
@@ -249,10 +249,10 @@ mod tests {
             ("docker/1", Kind::Ordered, 1),
         ];
         let activity = activity(&now, &[("ssh.service", 5), ("session-1.scope", 9), ("session-2.scope", 8)]);
-        assert_eq!(activity.may_have_ordered("docker/1"), ["backup.service", "session-2.scope"]);
-        assert!(!activity.was_at_work("ssh.service", &activity.units["ssh.service"]));
+        assert_eq!(activity.possible_starters("docker/1"), ["backup.service", "session-2.scope"]);
+        assert!(!activity.was_active("ssh.service", &activity.units["ssh.service"]));
         let unknown = Activity { before: None, ..activity };
-        assert_eq!(unknown.may_have_ordered("docker/1"), ["session-1.scope", "session-2.scope"]);
+        assert_eq!(unknown.possible_starters("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
     /// Creates the root directory of a systemd host that contains these newly created files.
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_docker_that_the_job_has_started_is_not_who_ordered_its_containers() {
+    fn docker_started_by_the_job_is_not_blamed_for_its_containers() {
         let id = "0123456789abcdef".repeat(4);
         let container = format!("system.slice/docker-{id}.scope");
         let now = [
@@ -281,45 +281,45 @@ mod tests {
         if fs::metadata(host.path()).unwrap().created().is_err() {
             return crate::host::trial::skip("the filesystem does not say when a folder was made");
         }
-        assert_eq!(begun.may_have_ordered_below(host.path(), &container), [""; 0]);
+        assert_eq!(begun.possible_starters_in(host.path(), &container), [""; 0]);
         // Docker restarts existing containers on its own.
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = begun.before.clone().map(|before| CpuTimes { at: later, ..before });
         let restarted = Activity { before, ..begun };
         let services = ["system.slice/containerd.service", "system.slice/docker.service"];
         fs::write(host.path().join("usr/lib/systemd/system/containerd.service"), "").unwrap();
-        assert_eq!(restarted.may_have_ordered_below(host.path(), &container), services);
+        assert_eq!(restarted.possible_starters_in(host.path(), &container), services);
     }
 
     #[test]
-    fn a_service_that_was_brought_during_the_job_is_an_order_and_no_orderer() {
+    fn service_installed_during_the_job_is_not_a_possible_starter() {
         let now = [("system.slice/new.service", Kind::Service, 5), ("system.slice/old.service", Kind::Service, 5)];
         let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
         let running = activity(&now, &[("system.slice/old.service", 5)]);
-        let brought = |activity: &Activity| now.map(|(name, ..)| activity.was_brought(host.path(), name));
-        assert_eq!(brought(&running), [true, false], "what ran before is the host's, also after an update");
-        assert_eq!(running.may_have_ordered_below(host.path(), "docker/1"), [""; 0]);
-        assert_eq!(brought(&Activity { before: None, ..running }), [false; 2]);
+        let installed = |activity: &Activity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
+        assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
+        assert_eq!(running.possible_starters_in(host.path(), "docker/1"), [""; 0]);
+        assert_eq!(installed(&Activity { before: None, ..running }), [false; 2]);
     }
 
     #[test]
-    fn updates_of_the_host_are_known_by_their_timers() {
+    fn detects_host_updates_by_their_timers() {
         let fired = tempfile::tempdir().unwrap();
         for timer in ["stamp-apt-daily-upgrade.timer", "stamp-logrotate.timer"] {
             fs::write(fired.path().join(timer), "").unwrap();
         }
         let idle = activity(&[], &[("system.slice/cron.service", 1)]);
-        assert_eq!(idle.updates_noted_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
+        assert_eq!(idle.updates_recorded_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = idle.before.map(|before| CpuTimes { at: later, ..before });
         let idle = Activity { before, ..Activity::default() };
-        assert_eq!(idle.updates_noted_in(fired.path()), [""; 0], "it was over when the job began");
+        assert_eq!(idle.updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
         let busy = activity(&[], &[("system.slice/dnf-automatic.service", 1)]);
-        assert_eq!(busy.updates_noted_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
+        assert_eq!(busy.updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
     }
 
     #[test]
-    fn what_runs_shows_up_and_what_sleeps_does_not() {
+    fn records_and_forgets_activity() {
         let bench = crate::host::trial::Bench::plain(&["cgroup"]);
         assert!(!is_noted(&bench.roots).unwrap());
         note(&bench.roots).unwrap();

@@ -49,22 +49,22 @@ pub(crate) struct Attribution {
 }
 
 /// A function that returns the host's snapshot from before a worker's job, or `None` if there is none.
-type Known = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
+type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
 /// Separates the changes that this worker's jobs made from those that someone else may have made.
-pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, known: Known) -> io::Result<Attribution> {
+pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, baseline_of: BaselineLookup) -> io::Result<Attribution> {
     // If the activity cannot be read, no service counts as idle or as having started anything.
     let activity = || Activity::since(roots).unwrap_or_default();
     let has_programs = |activity: &Activity| user_has_other_programs(roots, activity).unwrap_or(false);
-    attribute_amid(roots, found, known, activity, has_programs)
+    attribute_with(roots, found, baseline_of, activity, has_programs)
 }
 
 /// Like [`attribute`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
 /// that may leave temporary files are running. Both are only called when needed.
-fn attribute_amid(
+fn attribute_with(
     roots: &Roots,
     found: Vec<Difference>,
-    known: Known,
+    baseline_of: BaselineLookup,
     activity: impl FnOnce() -> Activity,
     has_programs: impl FnOnce(&Activity) -> bool,
 ) -> io::Result<Attribution> {
@@ -72,26 +72,26 @@ fn attribute_amid(
     if doubtful.is_empty() {
         return Ok(Attribution { residue, ..Attribution::default() });
     }
-    let used = used(&doubtful)?;
-    let rivals = rivals(roots, known)?;
+    let in_use = in_use(&doubtful)?;
+    let busy_workers = busy_workers(roots, baseline_of)?;
     let activity = LazyCell::new(activity);
-    let crowded = LazyCell::new(|| activity.has_ended_any() || has_programs(&activity));
+    let others_were_active = LazyCell::new(|| activity.has_any_exited() || has_programs(&activity));
     let (mut unattributed, mut others) = (Vec::new(), BTreeSet::new());
-    for difference in doubtful.into_iter().filter(|difference| !used.contains(&difference.thing)) {
+    for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
             snapshot::UNITS if activity.is_service(&difference.thing) => {
-                [activity.may_have_ordered(&difference.thing), activity.updates()].concat()
+                [activity.possible_starters(&difference.thing), activity.updates()].concat()
             }
-            snapshot::UNITS => activity.may_have_ordered(&difference.thing),
+            snapshot::UNITS => activity.possible_starters(&difference.thing),
             snapshot::UNIT_FILES | snapshot::TIMERS | snapshot::SCHEDULES => activity.updates(),
             _ => Vec::new(),
         };
-        let anothers = rivals.iter().any(|rival| rival.may_have_made(&difference))
+        let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_made(&difference))
             || difference.subject == snapshot::USERS
-            || (difference.subject == snapshot::TEMPORARY && *crowded)
+            || (difference.subject == snapshot::TEMPORARY && *others_were_active)
             || !suspects.is_empty();
         others.extend(suspects);
-        if anothers { unattributed.push(difference) } else { residue.push(difference) }
+        if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
     let left =
         residue.iter().chain(&unattributed).any(|left| left.may_be_anothers() && left.subject != snapshot::USERS);
@@ -100,61 +100,61 @@ fn attribute_amid(
 }
 
 /// Another of this agent's workers whose job has not been cleaned up yet.
-struct Rival {
+struct BusyWorker {
     roots: Roots,
     /// The host's snapshot from before that worker's job.
     before: Option<HostSnapshot>,
 }
 
-impl Rival {
+impl BusyWorker {
     fn may_have_made(&self, difference: &Difference) -> bool {
         let can = !difference.is_unit() || daemons::may_order(&self.roots, &difference.thing);
         can && !self.before.as_ref().is_some_and(|before| before.has(difference))
     }
 }
 
-fn rivals(roots: &Roots, known: Known) -> io::Result<Vec<Rival>> {
+fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
     let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::may_ask);
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
-    open.map(|roots| Ok(Rival { before: known(&roots)?, roots })).collect()
+    open.map(|roots| Ok(BusyWorker { before: known(&roots)?, roots })).collect()
 }
 
 /// Returns the items among these changes that a live process is using.
-fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
-    let of = |subjects: &[&str]| {
+fn in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
+    let items_of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
         chosen.map(|difference| difference.thing.clone()).collect::<Vec<_>>()
     };
-    let mut used = HashSet::new();
-    if !of(&[snapshot::OBJECTS]).is_empty() {
+    let mut in_use = HashSet::new();
+    if !items_of(&[snapshot::OBJECTS]).is_empty() {
         let attached = ipc_objects::of_kind("shm")?.into_iter().filter(|object| object.attached);
-        used.extend(attached.map(|object| object.shown()));
+        in_use.extend(attached.map(|object| object.shown()));
     }
-    let files = of(&[snapshot::MEMORY, snapshot::TEMPORARY]);
+    let files = items_of(&[snapshot::MEMORY, snapshot::TEMPORARY]);
     if files.is_empty() {
-        return Ok(used);
+        return Ok(in_use);
     }
     let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real(&thing), thing)).collect();
-    let mut take = |target: &Path| {
+    let mut mark_in_use = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
         // Sockets are listed by the path they were bound to, and open files by their real path.
-        let names = |path: &Path, thing: &str| {
+        let covers = |path: &Path, thing: &str| {
             target.starts_with(path) || target.starts_with(shared_folders::without_owner(thing))
         };
-        let inside = files.iter().filter(|(path, thing)| names(path, thing));
-        used.extend(inside.map(|(_, thing)| thing.clone()));
+        let inside = files.iter().filter(|(path, thing)| covers(path, thing));
+        in_use.extend(inside.map(|(_, thing)| thing.clone()));
     };
     for listener in listeners::all()? {
         if let Some(path) = listener.shown.strip_prefix("unix /") {
-            take(&Path::new("/").join(path));
+            mark_in_use(&Path::new("/").join(path));
         }
     }
     for process in process::all()?.processes.iter().filter(|process| process.is_alive()) {
-        process::holds(process.id.pid).iter().for_each(|held| take(held));
+        process::holds(process.id.pid).iter().for_each(|held| mark_in_use(held));
     }
-    Ok(used)
+    Ok(in_use)
 }
 
 /// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
@@ -162,7 +162,7 @@ fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
 fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
-    let line = process::ancestors_in(&all);
+    let ancestors = process::ancestors_in(&all);
     let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let own = program(Path::new("/proc/self/exe"));
     // Other workers' jobs are checked at their own returns.
@@ -171,20 +171,20 @@ fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<boo
     Ok(all.iter().any(|process| {
         let pid = process.id.pid;
         process.is_alive()
-            && !line.contains(&pid)
+            && !ancestors.contains(&pid)
             && process::has_user(pid, me).unwrap_or(false)
             && program(Path::new(&format!("/proc/{pid}/exe"))) != own
             && !is_job(pid)
             && !activity.was_idle(pid)
-            && shares_temporary(pid)
+            && shares_temp_directory(pid)
     }))
 }
 
 /// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
-fn shares_temporary(pid: process::Pid) -> bool {
-    let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
+fn shares_temp_directory(pid: process::Pid) -> bool {
+    let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     shared_folders::TEMPORARY.iter().any(|shared| {
-        let (own, theirs) = (place(Path::new(shared)), place(Path::new(&format!("/proc/{pid}/root{shared}"))));
+        let (own, theirs) = (file_id(Path::new(shared)), file_id(Path::new(&format!("/proc/{pid}/root{shared}"))));
         // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
     })
@@ -199,21 +199,21 @@ mod tests {
     use crate::residue::baseline;
 
     #[test]
-    fn what_somebody_has_open_is_his_also_where_the_place_is_a_link() {
-        let place = tempfile::tempdir().unwrap();
-        let disk = fs::canonicalize(place.path()).unwrap().join("disk");
+    fn detects_open_files_in_a_symlinked_temp_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let disk = fs::canonicalize(temp_dir.path()).unwrap().join("disk");
         fs::create_dir(&disk).unwrap();
-        symlink(&disk, place.path().join("tmp")).unwrap();
+        symlink(&disk, temp_dir.path().join("tmp")).unwrap();
         let _open = fs::File::create(disk.join("open")).unwrap();
         fs::write(disk.join("left"), "").unwrap();
-        let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&place.path().join("tmp").join(name)), 0);
+        let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
         let found = ["open", "left"].map(|name| difference(snapshot::TEMPORARY, thing(name)));
-        assert_eq!(used(&found).unwrap(), HashSet::from([thing("open")]));
+        assert_eq!(in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }
 
     #[test]
-    fn places_for_temporary_files_are_shared_unless_they_are_a_services_own() {
-        assert!(shares_temporary(rustix::process::getpid().as_raw_nonzero().get()));
+    fn own_process_shares_the_host_temp_directory() {
+        assert!(shares_temp_directory(rustix::process::getpid().as_raw_nonzero().get()));
     }
 
     fn difference(subject: &str, thing: impl Into<String>) -> Difference {
@@ -221,51 +221,51 @@ mod tests {
     }
 
     /// Attributes one change on a host with the given activity and no other running programs.
-    fn judged(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
-        attribute_amid(roots, vec![found], baseline::known_around, || activity, |_| false).unwrap()
+    fn attribute_one(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
+        attribute_with(roots, vec![found], baseline::known_around, || activity, |_| false).unwrap()
     }
 
     #[test]
-    fn a_new_container_is_the_jobs_unless_others_may_have_ordered_it() {
+    fn blames_job_for_new_container_unless_others_could_have_started_it() {
         let bench = Bench::plain(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
-        let judged = |activity| judged(&bench.roots, difference(snapshot::UNITS, ordered), activity);
-        assert_eq!(judged(Activity::in_a_test(false)).residue.len(), 1);
+        let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS, ordered), activity);
+        assert_eq!(attribute_one(Activity::in_a_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
-        let found = judged(Activity::with_session_in_a_test(people));
+        let found = attribute_one(Activity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
         crate::supervisor::lease_with_folders_in_a_test(&other.lease(7), &[]);
-        let found = judged(Activity::in_a_test(false));
+        let found = attribute_one(Activity::in_a_test(false));
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }
 
     #[test]
-    fn an_update_of_the_host_brings_services_and_orders_no_containers() {
+    fn host_update_explains_new_services_but_not_containers() {
         let bench = Bench::plain(&["cgroup"]);
         let (service, container) = ("system.slice/new.service", "docker/1");
-        let judged = |subject: &str, thing: &str| {
-            judged(&bench.roots, difference(subject, thing), Activity::amid_an_update_in_a_test(service, container))
+        let attribute_one = |subject: &str, thing: &str| {
+            attribute_one(&bench.roots, difference(subject, thing), Activity::during_update_for_test(service, container))
         };
         for (subject, thing) in
             [(snapshot::UNIT_FILES, "/etc/systemd/system/new.service 0"), (snapshot::UNITS, service)]
         {
-            let found = judged(subject, thing);
+            let found = attribute_one(subject, thing);
             assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
         }
-        assert_eq!(judged(snapshot::UNITS, container).residue.len(), 1);
+        assert_eq!(attribute_one(snapshot::UNITS, container).residue.len(), 1);
     }
 
     #[test]
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = Bench::plain(&["cgroup"]);
         let left = || difference(snapshot::TEMPORARY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
-        assert_eq!(judged(&bench.roots, left(), Activity::in_a_test(false)).residue, [left()], "nobody else was there");
-        let found = judged(&bench.roots, left(), Activity::in_a_test(true));
+        assert_eq!(attribute_one(&bench.roots, left(), Activity::in_a_test(false)).residue, [left()], "nobody else was there");
+        let found = attribute_one(&bench.roots, left(), Activity::in_a_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
         for subject in [snapshot::MEMORY, snapshot::UNIT_FILES] {
-            let found = judged(&bench.roots, difference(subject, "/x of 0"), Activity::in_a_test(true));
+            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), Activity::in_a_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
         }
     }

@@ -181,7 +181,7 @@ impl HostSnapshot {
         if wanted.everything && daemons::may_ask(roots) {
             // What its jobs cannot have ordered they have not.
             let activity = Activity::since(roots)?;
-            let ordered = activity.orders().filter(|unit| daemons::may_order(roots, unit));
+            let ordered = activity.job_startable_units().filter(|unit| daemons::may_order(roots, unit));
             around.add(UNITS, ordered.cloned());
         }
         if wanted.everything && reach != Reach::Nothing {
@@ -198,7 +198,7 @@ impl HostSnapshot {
                 around.guarded.insert(mounts::shown(path), guarded::look(path)?);
             }
             // What waits to be deleted is no growth, and how much it is nobody knows.
-            if wanted.growth.is_bounded() && !aside::is_anything(roots.host())? {
+            if wanted.growth.is_bounded() && !aside::has_pending_deletions(roots.host())? {
                 around.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
             }
         }

@@ -65,7 +65,7 @@ impl Source {
         };
         loop {
             // Half of an installation makes the job's own fail.
-            while into.is_some() && packages::are_changing(top) {
+            while into.is_some() && packages::is_installing(top) {
                 control.pause(LOOK)?;
             }
             let before = packages::stamp(top);
@@ -79,7 +79,7 @@ impl Source {
             }
             withdrawn?;
             match into {
-                Some(into) if packages::are_changing(top) || packages::stamp(top) != before => {
+                Some(into) if packages::is_installing(top) || packages::stamp(top) != before => {
                     fs::remove_dir_all(into)?
                 }
                 _ => return Ok(format!("{:x} {before}", seen.fingerprint)),

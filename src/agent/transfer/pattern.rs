@@ -110,7 +110,7 @@ fn one(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
     match pattern[0] {
         b'?' => Some((1, length)),
         b'[' => match class(pattern, letter) {
-            Some((used, is_in)) => is_in.then_some((used, length)),
+            Some((used, has_cwd_below)) => has_cwd_below.then_some((used, length)),
             None => (name[0] == b'[').then_some((1, 1)),
         },
         byte => (byte == name[0]).then_some((1, 1)),
@@ -121,11 +121,11 @@ fn one(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
 fn class(pattern: &[u8], letter: u32) -> Option<(usize, bool)> {
     let is_negated = matches!(pattern.get(1), Some(b'!' | b'^'));
     let begin = 1 + usize::from(is_negated);
-    let (mut at, mut is_in) = (begin, false);
+    let (mut at, mut has_cwd_below) = (begin, false);
     loop {
         let rest = pattern.get(at..).filter(|rest| !rest.is_empty())?;
         if rest[0] == b']' && at > begin {
-            return Some((at + 1, is_in != is_negated));
+            return Some((at + 1, has_cwd_below != is_negated));
         }
         let (low, length) = first(rest);
         at += length;
@@ -136,7 +136,7 @@ fn class(pattern: &[u8], letter: u32) -> Option<(usize, bool)> {
             let (end, length) = first(&pattern[at + 1..]);
             (high, at) = (end, at + 1 + length);
         }
-        is_in |= (low..=high).contains(&letter);
+        has_cwd_below |= (low..=high).contains(&letter);
     }
 }
 

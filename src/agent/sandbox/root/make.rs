@@ -99,7 +99,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
 fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     // While it is still in the agent's group, by which the unit is known.
     for name in CONTROLLERS {
-        crate::os::cgroup::hand_down(group.path(), name);
+        crate::os::cgroup::enable_controller(group.path(), name);
     }
     group.child(ROOT).enter()?;
     let job = group.child("job");
