@@ -1,18 +1,18 @@
-//! What was there when a worker was last clean, and what is there beyond it.
+//! Records a worker's state when it was last clean (its *baseline*), and finds anything left beyond that (*residue*).
 //!
-//! What belongs to the worker is in it: processes by group and mark, the entries of its own folders and of the pool's
-//! further ones, the mounts below. The host's other processes, users and folders come and go for reasons of their own, and
-//! are no residue, unless a step of the plan looks at them (see `snapshot`).
+//! The baseline covers what belongs to the worker: its processes (by cgroup and mark), the entries of its own
+//! directories and the pool's extra ones, and the mounts below them. The host's other processes, users and directories
+//! change for unrelated reasons, and only count as residue if a step of the plan checks them (see `snapshot`).
 //!
-//! Mounts at and in the further folders are counted once more before each job: the worker is clean then, so they are the
-//! operator's. Only what is there beyond that afterwards is a job's. Where jobs have the agent's user, the same goes for
-//! what that user has on the host.
+//! Mounts at or below the extra directories are counted again before each job. The worker is clean at that point, so
+//! they belong to the operator, and only additional ones are the job's. If jobs run as the agent's user, the same
+//! applies to everything that user has on the host.
 //!
-//! Invariants
-//! * A baseline is taken over only from a comparison without residue, after a plan that answers for every kind of it.
-//! * No mount in the worker's own folder is ever the operator's.
+//! # Invariants
 //!
-//! Never here: removing anything.
+//! * A new baseline is only adopted from a comparison that found no residue, after a plan that covers every kind of
+//!   residue.
+//! * A mount in the worker's own directory is never treated as the operator's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -38,44 +38,45 @@ use crate::residue::snapshot::HostSnapshot;
 use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 
 mod limits {
-    /// Names kept of one folder; a cache that a hook fills may be large, and one that is larger is compared in part.
+    /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
+    /// is only partly compared.
     pub(super) const NAMES: usize = 10_000;
-    /// Examples of residue.
+    /// The maximum number of residue examples to report.
     pub(super) const EXAMPLES: usize = 6;
 }
 
-/// A worker's belongings at one time.
+/// A snapshot of a worker's processes, mounts and files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Baseline {
     processes: BTreeSet<String>,
-    /// Mounts by point; see [`mounts::stacks`].
+    /// The number of mounts at each mount point. See [`mounts::stacks`].
     #[serde(default)]
     mounted: Stacks,
-    /// The further folders that were looked at: nothing is known of mounts in others.
+    /// The extra directories that were inspected. Nothing is known about mounts in any others.
     #[serde(default)]
     covered: BTreeSet<String>,
-    /// What these folders themselves are, by the same names.
+    /// The metadata of the worker's own and extra directories, under the same keys as their entries.
     #[serde(default)]
     tops: AttributesByFolder,
-    /// Entries by folder: the worker's own parts by name, the further ones by path.
+    /// The entries of each directory. The worker's own directories are keyed by name, and extra directories by path.
     folders: BTreeMap<String, BTreeSet<String>>,
-    /// What of the host a plan's steps looked at; none where none did.
+    /// The snapshot of the rest of the host, or `None` if no step of the plan checked it.
     #[serde(default)]
     around: Option<HostSnapshot>,
 }
 
-/// What is there beyond a baseline.
+/// The leftovers found by comparing a worker with its baseline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Residue {
-    /// How many things.
+    /// The number of leftover items.
     pub count: u64,
-    /// Some of them.
+    /// Descriptions of the first few leftover items.
     pub examples: Vec<String>,
-    /// Whether other workers of this agent may have left something of what was found.
+    /// Whether another of this agent's workers may be responsible for some of the leftovers.
     pub shared: bool,
 }
 
-/// Which kinds of residue a plan's steps answer for.
+/// The kinds of residue that a cleaning plan's steps are responsible for removing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanCoverage {
     processes: bool,
@@ -86,8 +87,8 @@ pub struct PlanCoverage {
 }
 
 impl PlanCoverage {
-    /// By the kinds of its steps. Hooks may fill a further folder on purpose, so a plan with a hook does not answer for
-    /// those.
+    /// Derives the coverage from a plan's steps. A plan with a hook does not cover the extra directories, since the
+    /// hook may fill them on purpose.
     pub fn by(plan: &CleaningPlan) -> Self {
         let has = |kind: Kind| plan.steps.iter().any(|step| step.kind() == kind);
         Self {
@@ -99,23 +100,26 @@ impl PlanCoverage {
         }
     }
 
-    /// Whether what is left after such a plan is what a clean worker has.
+    /// Returns `true` if the plan cleans everything, so that whatever remains can become the new baseline.
     fn is_whole(self) -> bool {
         self.processes && self.mounts && self.files && self.temporaries
     }
 }
 
-/// The parts of a worker's folder whose entries count, with the rest of the worker's folder as an empty name.
+/// The subdirectories of a worker's directory whose entries are compared. The empty name is the worker's directory
+/// itself.
 const PARTS: [&str; 4] = ["", "leases", "aside", "tmp"];
 
-/// The worker's own folders, which stay, by the names that they have among the tops.
+/// The worker's own directories whose metadata is recorded and restored. The empty name is the worker's directory
+/// itself.
 const OWN: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
-    /// Looks at what belongs to the worker up to token `run`.
+    /// Takes a snapshot of the worker, covering leases and cleaning runs up to the token `run`.
     pub fn take(roots: &Roots, run: u64, folders: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
         let scope = Scope { roots: roots.clone(), tokens: 0..=run };
-        // After the step against processes only commands of the plan were run, each of which ends with a search of its own.
+        // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
+        // own search.
         let found = if coverage.processes { scope.anyone_again() } else { scope.everyone() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
         let mut mounted = mounts::at_or_below(folders)?;
@@ -124,7 +128,7 @@ impl Baseline {
         for part in PARTS {
             listed.insert(part.to_owned(), names(&roots.folder().join(part))?);
         }
-        // What waits there to be deleted is out of every job's reach.
+        // Ignore entries that are awaiting deletion, since no job can reach them.
         if let (Some(names), Ok(folder)) = (listed.get_mut("aside"), File::open(roots.aside())) {
             names.retain(|name: &String| {
                 let name = CString::new(name.as_str());
@@ -145,7 +149,7 @@ impl Baseline {
         })
     }
 
-    /// What is here and not in `before`, as far as it is answered for.
+    /// Returns the items in this snapshot that are not in `before`, for the kinds of residue that the plan covers.
     pub fn beyond(&self, before: &Self, coverage: PlanCoverage) -> Residue {
         let mut residue = Residue::default();
         if coverage.processes {
@@ -159,7 +163,7 @@ impl Baseline {
             );
         }
         if coverage.temporaries {
-            // One that nothing was noted of may be as it likes.
+            // Only directories whose metadata was recorded earlier are compared.
             let changed =
                 before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.is_still(was)));
             let there = |name: &String| self.covered.contains(name) || OWN.contains(&name.as_str());
@@ -174,7 +178,7 @@ impl Baseline {
             };
             if counts {
                 let listed = before.folders.get(folder).unwrap_or(&none);
-                // A folder on the way to an operator's mount cannot go.
+                // A directory that contains an operator's mount cannot be removed.
                 let leads =
                     |name: &String| before.mounted.keys().any(|point| leads_to(&Path::new(folder).join(name), point));
                 residue.add(folder, names.difference(listed).filter(|name| !leads(name)));
@@ -199,8 +203,10 @@ fn leads_to(path: &Path, point: &str) -> bool {
     Path::new(point).starts_with(path)
 }
 
-/// Takes the mounts at and in the further folders as the operator's, what the job's user has on the host as others', and
-/// notes what the folders that stay are. Only for a clean worker: before its job begins.
+/// Updates the baseline before a job starts. The worker must be clean.
+///
+/// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
+/// the host, and records the metadata of the directories that cleaning keeps.
 pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()> {
     let file = roots.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
@@ -221,7 +227,7 @@ pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()>
     record::write(&file, &now)
 }
 
-/// What the worker's own folders and the further ones are, each where there is one.
+/// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
 fn look_at_tops(roots: &Roots, folders: &[PathBuf]) -> io::Result<AttributesByFolder> {
     let own = OWN.iter().map(|part| ((*part).to_owned(), own_folder(roots, part)));
     let further = folders.iter().map(|folder| (mounts::shown(folder), folder.clone()));
@@ -232,8 +238,8 @@ fn look_at_tops(roots: &Roots, folders: &[PathBuf]) -> io::Result<AttributesByFo
     Ok(found)
 }
 
-/// What the worker's own folders and the further ones were before the last job, as far as that was noted, with where each
-/// is.
+/// Returns the path and the metadata recorded before the last job for each of the worker's own and extra directories.
+/// Directories without a record are skipped.
 pub(crate) fn noted_tops(
     roots: &Roots,
     folders: &[PathBuf],
@@ -248,8 +254,8 @@ fn own_folder(roots: &Roots, part: &str) -> PathBuf {
     if part.is_empty() { roots.folder() } else { roots.folder().join(part) }
 }
 
-/// Mounts at and in the pool's further folders that are the operator's: those that were there before the last job, and
-/// those in folders that no job of this worker was given yet.
+/// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
+/// last job, plus all mounts in directories that no job of this worker has been given yet.
 pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Stacks> {
     let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine);
     let mut given = before.mounted;
@@ -263,21 +269,22 @@ pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Sta
     Ok(given)
 }
 
-/// What the host was when the worker was last clean, or before its job; none where there was no look.
+/// Returns the host's snapshot from before the worker's job or from when it was last clean, or `None` if none was
+/// taken.
 pub(crate) fn known_around(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
     Ok(record::read::<Baseline>(&roots.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
-/// How the host differs from what it was, of what is wanted, with what it is now.
+/// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
 pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
     let (before, own_user) = (known_around(roots)?, roots.uid().is_some());
     let now = HostSnapshot::look(roots, wanted, Reach::since_clean(roots)?)?;
     let mut differences = now.beyond(before.as_ref(), own_user, wanted);
     if !activity::is_noted(roots)? {
-        // No job has run since the worker was clean: what is new others have ordered.
+        // No job has run since the worker was clean, so someone else started any new units.
         differences.retain(|difference| !difference.is_unit());
     }
-    // What a user of the worker's own has is the worker's.
+    // Anything owned by the worker's dedicated user belongs to the worker.
     let (sure, doubtful): (Vec<_>, Vec<_>) =
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
     let mut found = attribution::attribute(roots, doubtful, known_around)?;
@@ -285,8 +292,8 @@ pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::R
     Ok((found, now))
 }
 
-/// The same, looked at for as long as something differs and `again` holds: what is being removed at the moment is
-/// no residue.
+/// Compares the host with the baseline, retrying while there is residue and `should_retry` returns `true`. This avoids
+/// reporting items that are in the middle of being removed.
 pub(crate) fn lasting_differences<E: From<io::Error>>(
     roots: &Roots,
     wanted: &SnapshotScope,
@@ -301,7 +308,8 @@ pub(crate) fn lasting_differences<E: From<io::Error>>(
     }
 }
 
-/// Takes what was named to an operator, who has resumed the worker since, as being in order, as far as it is still there.
+/// Adds the residue that was reported to the operator to the baseline, if it still exists. Called once the operator has
+/// resumed the worker.
 pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
     let (file, named) = (roots.folder().join("baseline.json"), reported::read(roots)?);
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
@@ -313,8 +321,10 @@ pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
     reported::forget(roots)
 }
 
-/// Compares the worker with its baseline, and the host as far as it is `wanted`. Without residue, what is there now becomes
-/// the baseline: of the worker after a whole plan, of the host after any.
+/// Compares the worker and the `wanted` parts of the host with the baseline, and returns the residue.
+///
+/// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
+/// worker's only after a plan with full coverage.
 pub(crate) fn compare_and_accept<E: From<io::Error>>(
     roots: &Roots,
     run: u64,
@@ -352,10 +362,10 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
     Ok(residue)
 }
 
-/// What the agent itself makes in a worker's folder.
+/// The entries that the agent itself creates in a worker's directory.
 const MADE: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
-/// A worker that has nothing but what the agent made.
+/// Returns the baseline of a worker that contains only what the agent created.
 fn pristine() -> Baseline {
     Baseline {
         folders: BTreeMap::from([(String::new(), BTreeSet::from(MADE.map(str::to_owned)))]),

@@ -1,17 +1,17 @@
-//! Daemons of the host that start something for whoever asks: `docker run -d`, `virsh start`.
+//! Determines whether a worker's jobs can use host daemons that start things on request, as in `docker run -d` or
+//! `virsh start`.
 //!
-//! What they start is no process of the job's, and stays when the job ends. Whether a worker's jobs can have asked
-//! follows from who may write to a daemon's socket. A daemon may itself begin with the first who asks.
+//! What such a daemon starts is not one of the job's processes, and outlives the job. Whether a job could have made the
+//! request depends on who may write to the daemon's socket. The daemon itself may be started by the first request.
 //!
 //! ```text
-//!   group `render`   no socket is theirs: containers that appear during a job are other people's
-//!   group `docker`   /run/docker.sock is: containers of Docker may be the job's, virtual machines are not
+//!   group `render`   has no daemon socket: containers that appear during a job belong to someone else
+//!   group `docker`   has /run/docker.sock: Docker containers may be the job's, but virtual machines are not
 //! ```
 //!
-//! Invariants
-//! * Jobs that cannot ask a daemon are never suspected of what it has started.
+//! # Invariants
 //!
-//! Never here: what was started, see `units`.
+//! * Jobs that cannot use a daemon are never blamed for anything that it started.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -23,15 +23,15 @@ use rustix::fs::Access;
 use super::units;
 use crate::host::Roots;
 
-/// One daemon, or several that work together.
+/// A container or VM daemon, or a set of daemons that work together.
 struct Daemon {
-    /// Its services.
+    /// The daemon's systemd services.
     services: &'static [&'static str],
-    /// Where it is asked.
+    /// The sockets on which the daemon accepts requests.
     sockets: &'static [&'static str],
-    /// The group that may ask, where it lets everybody connect and decides then.
+    /// The group that may use the daemon, if it lets everyone connect and authorizes them afterwards.
     members: Option<&'static str>,
-    /// Folders with an entry for each of its containers, by id.
+    /// The directories that have an entry for each of the daemon's containers, named by container ID.
     containers: &'static [&'static str],
 }
 
@@ -61,20 +61,20 @@ const LIBVIRT: Daemon = Daemon {
 };
 const ALL: [&Daemon; 4] = [&DOCKER, &PODMAN, &INCUS, &LIBVIRT];
 
-/// A user of jobs that is not the agent's, with its groups beyond that of the same number.
+/// A dedicated job user and its supplementary groups. Its primary group has the same number as its uid.
 struct JobUser {
     uid: u32,
     groups: Vec<u32>,
 }
 
-/// Whether a worker's jobs may have something started for them: those with the agent's user may, by cron if by nothing
-/// else.
+/// Returns `true` if a worker's jobs can ask a daemon to start something. Jobs that run as the agent's user always can,
+/// if only through cron.
 pub(super) fn may_ask(roots: &Roots) -> bool {
     job_user(roots).is_none_or(|user| ALL.iter().any(|daemon| user.may_ask(daemon, Path::new("/"))))
 }
 
-/// Whether a worker's jobs can have had this unit started: as root any, else one of their own service manager, and what a
-/// daemon starts that they may ask.
+/// Returns `true` if a worker's jobs could have started this unit. Root can start any unit. Other users can start units
+/// in their own service manager, or through a daemon that they have access to.
 pub(super) fn may_order(roots: &Roots, unit: &str) -> bool {
     let (host, daemon) = (Path::new("/"), daemon_of(unit));
     match job_user(roots) {
@@ -90,8 +90,8 @@ pub(super) fn may_order(roots: &Roots, unit: &str) -> bool {
     }
 }
 
-/// Whether this service began only to start that container: the container was made since then, so that somebody else has
-/// asked for it. One that is older the service may have started by itself.
+/// Returns `true` if this service only started the container on request, which we infer from the container being
+/// created after `since`. The service may have restarted an older container on its own.
 pub(super) fn only_obeys(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
     let Some(daemon) = daemon_of(container).filter(|daemon| daemon.services.contains(&last(service))) else {
         return false;
@@ -105,7 +105,7 @@ fn job_user(roots: &Roots) -> Option<JobUser> {
     roots.uid().map(|uid| JobUser { uid, groups: roots.host().job_defaults().groups(roots.worker()) })
 }
 
-/// The daemon that starts units of such a name.
+/// Returns the daemon that starts units with this kind of name.
 fn daemon_of(unit: &str) -> Option<&'static Daemon> {
     let name = last(unit);
     match () {
@@ -121,7 +121,7 @@ fn last(unit: &str) -> &str {
 }
 
 impl Daemon {
-    /// Whether it starts something for who is in these groups and may write to these sockets.
+    /// Returns `true` if the daemon accepts requests from a user with these groups and this access to sockets.
     fn serves(&self, root: &Path, groups: impl Fn() -> Vec<u32>, may_write: impl Fn(&Path) -> bool) -> bool {
         let mut sockets = self.sockets.iter().map(|socket| root.join(socket));
         match self.members {
@@ -139,7 +139,7 @@ impl JobUser {
         daemon.serves(root, || self.groups.clone(), |socket| self.may_write(root, socket))
     }
 
-    /// By the modes of a socket and of the folders that lead there.
+    /// Returns `true` if the permissions of a socket and its parent directories let this user write to it.
     fn may_write(&self, root: &Path, socket: &Path) -> bool {
         let mut way = socket.ancestors().skip(1).take_while(|folder| folder.starts_with(root));
         self.has_right(socket, 0o2) && way.all(|folder| self.has_right(folder, 0o1))
@@ -157,7 +157,7 @@ impl JobUser {
     }
 }
 
-/// The number of a group of the host's.
+/// Looks up a group's ID in the host's `/etc/group`.
 fn number_of(root: &Path, group: &str) -> Option<u32> {
     let table = fs::read_to_string(root.join("etc/group")).ok()?;
     let mut line = table.lines().map(|line| line.split(':')).find(|line| line.clone().next() == Some(group))?;

@@ -1,22 +1,21 @@
-//! How much of the disk is in use where the worker's folders are.
+//! Measures disk usage on the filesystem that holds a worker's directories.
 //!
-//! Others may share the disk, so that this is compared only where a pool says by how much it may grow.
-//!
-//! Never here: how much must be free; that is a measure of the worker's health.
+//! Others may share the disk, so usage is only compared with the baseline if the pool sets a growth limit. The minimum
+//! free space is a separate health check.
 
 use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// What is in use of a filesystem.
+/// The bytes and inodes in use on a filesystem.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskUsage {
     bytes: u64,
     inodes: u64,
 }
 
-/// By how much it may grow; none: it is not compared.
+/// The limits on how much disk usage may grow. `None` means that the value is not checked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DiskGrowth {
     pub(crate) bytes: Option<u64>,
@@ -30,7 +29,7 @@ impl DiskGrowth {
 }
 
 impl DiskUsage {
-    /// Of the filesystem that this folder is in.
+    /// Measures the filesystem that contains `directory`.
     pub(crate) fn at(folder: &Path) -> io::Result<Self> {
         let found = rustix::fs::statvfs(folder)?;
         Ok(Self {
@@ -39,12 +38,12 @@ impl DiskUsage {
         })
     }
 
-    /// Without so many bytes and inodes, which the agent itself keeps.
+    /// Subtracts the given bytes and inodes, which the agent itself is using.
     pub(crate) fn without(self, (bytes, inodes): (u64, u64)) -> Self {
         Self { bytes: self.bytes.saturating_sub(bytes), inodes: self.inodes.saturating_sub(inodes) }
     }
 
-    /// Where it has grown by more than it may, in words.
+    /// Returns a message for each growth limit that usage has exceeded since `before`.
     pub(crate) fn beyond(self, before: Self, growth: DiskGrowth) -> Vec<String> {
         let kinds =
             [("bytes", self.bytes, before.bytes, growth.bytes), ("inodes", self.inodes, before.inodes, growth.inodes)];

@@ -1,16 +1,14 @@
-//! Processor time of services and sessions that have ended, by which it is known that there were any.
+//! Detects that services or sessions have exited, from the CPU time that they leave behind.
 //!
-//! One that began and ended while a job ran has neither a process nor a cgroup left. The kernel keeps the time of a group
-//! that is removed in the one around it: what a slice has had beyond the groups that are in it was of those that are
-//! gone.
+//! A service that starts and exits during a job leaves no process or cgroup. However, the kernel keeps a removed
+//! cgroup's CPU time in its parent, so any time that a slice has beyond the sum of its children came from cgroups that
+//! are gone.
 //!
 //! ```text
-//!   system.slice 90 ms = cron.service 20 ms + ssh.service 30 ms + 40 ms of what has ended
+//!   system.slice 90 ms = cron.service 20 ms + ssh.service 30 ms + 40 ms from exited units
 //! ```
 //!
-//! The groups are read one after the other, and go on meanwhile. So the time is known to lie between two bounds.
-//!
-//! Never here: what has ended, which nothing says.
+//! The cgroups keep running while they are read one by one, so the result is a lower and an upper bound.
 
 use std::fs;
 use std::path::Path;
@@ -19,10 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::units::used;
 
-/// How deep slices nest; a job may make others.
+/// The maximum depth of nested slices to inspect, since a job may create its own.
 const DEPTH: u32 = 8;
 
-/// Microseconds of what has ended in some slices.
+/// Lower and upper bounds on the CPU time used by exited units, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndedTime {
     least: u64,
@@ -30,7 +28,8 @@ pub(super) struct EndedTime {
 }
 
 impl EndedTime {
-    /// That in a slice, and in those below it. None where the kernel does not count.
+    /// Measures the CPU time of exited units in a slice and its nested slices. The result is zero if the kernel does
+    /// not account CPU time.
     pub(super) fn in_slice(slice: &Path) -> Self {
         Self::down_to(slice, DEPTH)
     }
@@ -51,12 +50,12 @@ impl EndedTime {
         inner.plus(Self { least: ended(before), most: ended(used(slice)) })
     }
 
-    /// Both together.
+    /// Returns the sum of two measurements.
     pub(super) fn plus(self, other: Self) -> Self {
         Self { least: self.least + other.least, most: self.most + other.most }
     }
 
-    /// Whether something has ended since then that had not before.
+    /// Returns `true` if a unit has definitely exited since `before` was measured.
     pub(super) fn is_more_than(self, before: Self) -> bool {
         self.least > before.most
     }
@@ -73,7 +72,7 @@ impl EndedTime {
 mod tests {
     use super::*;
 
-    /// Groups with these times.
+    /// Creates a fake cgroup tree with these CPU times.
     fn host(groups: &[(&str, u64)]) -> tempfile::TempDir {
         let host = tempfile::tempdir().unwrap();
         for (group, used) in groups {
@@ -107,7 +106,7 @@ mod tests {
         let script = r#"echo $$ > "$0/cgroup.procs" && i=0; while [ $i -lt 20000 ]; do i=$((i + 1)); done"#;
         let ran = std::process::Command::new("sh").args(["-c", script]).arg(&service).status();
         let during = EndedTime::in_slice(&slice);
-        // A process may not be quite gone when its parent has heard of its end.
+        // A process may still be in its cgroup briefly after its parent has reaped it.
         let deadline = std::time::Instant::now() + crate::host::trial::NEVER;
         while fs::remove_dir(&service).is_err() {
             assert!(std::time::Instant::now() < deadline, "the group stays busy");

@@ -1,10 +1,10 @@
-//! Files of the host that have something start later, each in one line: its path, and a sum of what is in it.
+//! Lists host files that schedule something to start later, as one line per file with its path and a hash of its
+//! contents.
 //!
-//! Invariants
-//! * A folder that may not be read is listed as such, so that it never looks like an empty one.
+//! # Invariants
+//!
+//! * An unreadable directory is listed as unreadable, so that it never looks empty.
 //! * No symlink is followed.
-//!
-//! Never here: which files these are.
 
 use std::fs::File;
 use std::io::Read;
@@ -17,27 +17,27 @@ use rustix::fs::OFlags;
 use crate::os::mounts;
 
 mod limits {
-    /// Read of one file; a crontab is far smaller.
+    /// The maximum number of bytes hashed per file, far more than any crontab needs.
     pub(super) const BYTES: u64 = 1 << 20;
-    /// Files of one folder: more are no tables of a service manager's.
+    /// The maximum number of files listed per directory, far more than a service manager's configuration needs.
     pub(super) const FILES: usize = 10_000;
 }
 
-/// A file, or a folder of such files.
+/// A file, or a directory of files, to include in a listing.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FileFolder {
     pub(super) path: &'static str,
-    /// Levels of folders that are looked into.
+    /// The number of directory levels to descend.
     pub(super) depth: u32,
-    /// Which names count in it.
+    /// Returns `true` for the entry names to include.
     pub(super) counts: fn(&[u8]) -> bool,
 }
 
-/// One file, or a folder that may not be read.
+/// A listed file, or a directory that could not be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ListedFile {
     pub(super) path: PathBuf,
-    /// Its line.
+    /// The line that represents the file in a snapshot.
     pub(super) shown: String,
     pub(super) owner: u32,
 }
@@ -48,12 +48,12 @@ impl ListedFile {
     }
 }
 
-/// All names count.
+/// A name filter that accepts every name.
 pub(super) fn every(_name: &[u8]) -> bool {
     true
 }
 
-/// All in these places of this host.
+/// Lists the files in all of these locations on the host.
 pub(super) fn all(places: &[FileFolder]) -> io::Result<Vec<ListedFile>> {
     let mut found = Vec::new();
     for place in places {
@@ -62,7 +62,7 @@ pub(super) fn all(places: &[FileFolder]) -> io::Result<Vec<ListedFile>> {
     Ok(found)
 }
 
-/// Adds what is at a path, and in it as far down as `depth` says.
+/// Adds the file at `path` to `found`, or the files in it up to `depth` levels down if it is a directory.
 pub(super) fn look(path: &Path, depth: u32, counts: fn(&[u8]) -> bool, found: &mut Vec<ListedFile>) -> io::Result<()> {
     let unseen = || ListedFile::new(path, "may not be read", 0);
     let status = match fs::symlink_metadata(path) {

@@ -1,13 +1,12 @@
-//! Files and folders that no job may change: what they are, in one line each.
+//! Summarizes the files and directories that jobs must not change, as one comparable line each.
 //!
-//! Of a file its contents, mode and owner, of a folder how many entries are in it and how large they are together: that is
-//! one walk over names, not a reading of everything.
+//! A summary has the mode and owner, plus a hash for a file, or the entry count and total size for a directory.
+//! Summarizing a directory only walks its entries and does not read their contents.
 //!
-//! Invariants
-//! * No symlink is followed: a symlink is where it points.
-//! * Nothing but regular files is opened.
+//! # Invariants
 //!
-//! Never here: what may differ.
+//! * No symlink is followed. A symlink is summarized by its target path.
+//! * Special files are never opened.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -18,13 +17,15 @@ use std::{fs, io};
 use rustix::fs::OFlags;
 
 mod limits {
-    /// Entries counted of one folder: some seconds of a slow disk. A larger one is known by that it is larger.
+    /// The maximum number of entries counted in a directory, which takes a few seconds on a slow disk. A larger
+    /// directory is only recorded as too large.
     pub(super) const ENTRIES: u64 = 200_000;
-    /// Bytes read of one file, about a second of a slow disk; of a larger one size and times tell.
+    /// The largest file that is hashed, which takes about a second on a slow disk. Larger files are compared by size
+    /// and timestamps.
     pub(super) const BYTES: u64 = 256 << 20;
 }
 
-/// What is at this path now.
+/// Returns a one-line summary of whatever is at `path`.
 pub(crate) fn look(path: &Path) -> io::Result<String> {
     let status = match fs::symlink_metadata(path) {
         Ok(status) => status,

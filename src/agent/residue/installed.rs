@@ -1,10 +1,12 @@
-//! Packages and users that a job as the host's root has added, changed or removed. They stay for the next job, so its return names
-//! them; the worker stays in use, unless the pool guards those files.
+//! Reports the packages and users that a job running as the host's root added, changed or removed.
 //!
-//! Invariants
-//! * What the host changes between two jobs is never named, and what changes while it updates itself only as `unattributed`.
+//! These changes persist for the next job, so the return lists them. The worker stays in service unless the pool guards
+//! those files. A job in a fresh root cannot make such changes.
 //!
-//! Never here: undoing any of it; a fresh root has none of it.
+//! # Invariants
+//!
+//! * Changes between two jobs are never reported. Changes during an automatic host update are only reported as
+//!   `unattributed`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,17 +19,18 @@ use crate::host::Roots;
 use crate::os::{packages, record};
 use crate::processes::Evidence;
 
-/// What a system has.
+/// A system's installed packages and users.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Installed {
     stamp: String,
-    /// Each with its version.
+    /// The installed packages, as `name version`.
     packages: BTreeSet<String>,
     users: BTreeSet<String>,
 }
 
 impl Installed {
-    /// What it has now. Packages are read only if they are not as they were `before`.
+    /// Reads the system's packages and users. Reuses the package list from `before` if the package database is
+    /// unchanged.
     fn look(system: &Path, before: Option<&Self>) -> Self {
         let stamp = packages::stamp(system);
         let same = before.filter(|before| before.stamp == stamp);
@@ -38,7 +41,7 @@ impl Installed {
         Self { stamp, packages, users }
     }
 
-    /// `is_updated`: the host's own updates were at work.
+    /// Adds the changes since `before` to the evidence. Set `is_updated` if an automatic host update ran in between.
     fn name_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
         let name = |thing: &str| thing.split(' ').next().unwrap_or_default().to_owned();
         for (subject, now, was) in
@@ -56,7 +59,7 @@ impl Installed {
     }
 }
 
-/// Notes what the host has, if the job that is about to begin is its root.
+/// Records the host's packages and users, if the job about to start runs as root.
 pub(super) fn note(roots: &Roots) -> io::Result<()> {
     if !is_root(roots) {
         return Ok(());
@@ -66,7 +69,7 @@ pub(super) fn note(roots: &Roots) -> io::Result<()> {
     if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&path(roots), &now) }
 }
 
-/// Names what has changed since the worker's job began.
+/// Adds the packages and users that changed since the worker's job started to the evidence.
 pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
     if is_root(roots)
         && activity::is_noted(roots)?

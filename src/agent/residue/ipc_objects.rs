@@ -1,13 +1,12 @@
-//! System V objects and POSIX message queues, as the kernel lists them for this process's IPC namespace.
+//! Lists the System V IPC objects and POSIX message queues in this process's IPC namespace.
 //!
-//! Queues have a file system of their own, which hosts may or may not have mounted. It is mounted here in no place: a
-//! descriptor stands for it, no other process sees it, and it ends with the descriptor. Where that is not allowed the
-//! host's own /dev/mqueue is looked at, if it is one.
+//! Message queues have their own filesystem, which a host may not have mounted. We create a detached mount of it, which
+//! exists only as a file descriptor, is invisible to other processes and disappears when closed. If that is not
+//! permitted, we use the host's /dev/mqueue, provided that it is mounted.
 //!
-//! Invariants
-//! * What cannot be listed is an error or said to be unseen, never an empty list.
+//! # Invariants
 //!
-//! Never here: removing; whose an object is.
+//! * A failure to list objects is an error or `None`, never an empty list.
 
 use std::ffi::CString;
 use std::io;
@@ -20,40 +19,40 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 
 use crate::os::{kernel, mounts};
 
-/// Where hosts have the queues' file system.
+/// The usual mount point of the message queue filesystem.
 pub(crate) const QUEUES: &str = "/dev/mqueue";
 
-/// Kinds of System V objects, as the kernel's lists are named.
+/// The kinds of System V objects, as named in /proc/sysvipc.
 pub(crate) const KINDS: [&str; 3] = ["shm", "msg", "sem"];
 
-/// One System V object.
+/// A System V shared memory segment, message queue or semaphore set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// One of [`KINDS`].
+    /// The object's kind, one of [`KINDS`].
     pub(crate) kind: &'static str,
-    /// Its number.
+    /// The object's numeric ID.
     pub(crate) id: String,
-    /// Its owner.
+    /// The uid of the object's current owner.
     pub(crate) owner: u32,
-    /// Who made it; stays when it is given away.
+    /// The uid of the object's creator, which stays the same when the owner changes.
     pub(crate) maker: u32,
-    /// Some process has it in its memory; of shared memory alone the kernel says so.
+    /// Whether a process has the object mapped. The kernel only reports this for shared memory.
     pub(crate) attached: bool,
 }
 
 impl Object {
-    /// Whether it is this user's.
+    /// Returns `true` if this user owns or created the object.
     pub(crate) fn is_of(&self, uid: u32) -> bool {
         self.owner == uid || self.maker == uid
     }
 
-    /// `shm 7 of 1000`.
+    /// Formats the object's kind, ID and owner, for example `shm 7 of 1000`.
     pub(crate) fn shown(&self) -> String {
         format!("{} {} of {}", self.kind, self.id, self.owner)
     }
 }
 
-/// All System V objects of this kind; none in a kernel without them.
+/// Lists all System V objects of this kind. The list is empty if the kernel does not support them.
 pub(crate) fn of_kind(kind: &'static str) -> io::Result<Vec<Object>> {
     match kernel::text(format!("/proc/sysvipc/{kind}")) {
         Ok(list) => Ok(parse(kind, &list)),
@@ -76,12 +75,12 @@ fn parse(kind: &'static str, list: &str) -> Vec<Object> {
     lines.filter_map(object).collect()
 }
 
-/// The message queues of this IPC namespace.
+/// A handle to the POSIX message queues of this IPC namespace.
 pub(crate) struct Queues {
     folder: OwnedFd,
 }
 
-/// One queue.
+/// A POSIX message queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Queue {
     pub(crate) name: CString,
@@ -89,7 +88,7 @@ pub(crate) struct Queue {
 }
 
 impl Queues {
-    /// The queues; none where they cannot be looked at.
+    /// Opens the message queue filesystem. Returns `None` if it is not accessible.
     pub(crate) fn open() -> io::Result<Option<Self>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         if let Ok(mounted) = mounted_nowhere() {
@@ -103,7 +102,7 @@ impl Queues {
         Ok(Some(Self { folder: rustix::fs::open(QUEUES, flags | OFlags::NOFOLLOW, Mode::empty())? }))
     }
 
-    /// Lists them anew.
+    /// Lists the queues that currently exist.
     pub(crate) fn list(&self) -> io::Result<Vec<Queue>> {
         let mut found = Vec::new();
         for entry in rustix::fs::Dir::read_from(&self.folder)? {
@@ -120,7 +119,7 @@ impl Queues {
         Ok(found)
     }
 
-    /// Removes one; one that is gone is removed.
+    /// Removes a queue. Succeeds if it no longer exists.
     pub(crate) fn remove(&self, queue: &Queue) -> io::Result<()> {
         match rustix::fs::unlinkat(self.folder.as_fd(), &queue.name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
@@ -131,7 +130,7 @@ impl Queues {
 
 #[cfg(test)]
 impl Queues {
-    /// Makes a queue of this user's.
+    /// Creates a queue owned by this user.
     pub(crate) fn make_in_a_test(&self, name: &str, owner: u32) {
         let flags = OFlags::CREATE | OFlags::RDONLY | OFlags::CLOEXEC;
         let queue = rustix::fs::openat(&self.folder, name, flags, Mode::RUSR | Mode::WUSR).unwrap();

@@ -1,12 +1,11 @@
-//! Sockets that wait for others: listening ones, and bound ones that need not listen.
+//! Lists sockets that are waiting for peers: listening sockets and bound datagram sockets.
 //!
-//! The kernel's tables say of each internet socket who made it, and of each socket its number, by which /proc shows who
-//! holds it. Connections are no leftovers: they end with their processes.
+//! The kernel's tables give the creator of each internet socket, and each socket's inode, through which /proc reveals
+//! the processes that hold it. Connections are not leftovers, because they close with their processes.
 //!
-//! Invariants
-//! * A line that cannot be read is passed over only if it is not one of a socket: the tables' own headings.
+//! # Invariants
 //!
-//! Never here: whose a socket is; ending anything.
+//! * The only unparsable lines that are skipped are the tables' headings.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,26 +14,26 @@ use std::{fs, io};
 use crate::os::process::Process;
 use crate::os::{kernel, process};
 
-/// The kernel's tables, each with the state of a socket that waits.
+/// The socket tables in /proc/net, each with the state code of a socket that is waiting for peers.
 const TABLES: [(&str, &str); 6] =
     [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07"), ("udplite", "07"), ("udplite6", "07")];
-/// In the flags of a unix socket: it listens.
+/// The flag that marks a Unix socket as listening.
 const LISTENS: u32 = 0x1_0000;
-/// The type of a unix socket that has no connections to listen for.
+/// The type code of a Unix datagram socket, which receives without listening.
 const DATAGRAM: &str = "0002";
 
-/// One such socket.
+/// A listening socket or bound datagram socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Listener {
-    /// `tcp 0.0.0.0:80`, `unix @name`.
+    /// The socket's protocol and address, such as `tcp 0.0.0.0:80` or `unix @name`.
     pub(crate) shown: String,
-    /// Who made it; of unix sockets nothing says so.
+    /// The uid of the socket's creator. The kernel does not report this for Unix sockets.
     pub(crate) uid: Option<u32>,
-    /// Its number.
+    /// The socket's inode number.
     pub(crate) inode: u64,
 }
 
-/// All of this network namespace.
+/// Lists all waiting sockets in this network namespace.
 pub(crate) fn all() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
     for (kind, waits) in TABLES {
@@ -48,17 +47,17 @@ pub(crate) fn all() -> io::Result<Vec<Listener>> {
     Ok(found)
 }
 
-/// A table; none in a kernel without such sockets.
+/// Reads a socket table. Returns `None` if the kernel does not support this kind of socket.
 fn table(kind: &str) -> io::Result<Option<String>> {
     match kernel::read(format!("/proc/self/net/{kind}")) {
-        // Names of unix sockets may be any bytes.
+        // Unix socket names may contain arbitrary bytes.
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`
+/// Parses a line of a TCP or UDP table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`.
 fn internet(kind: &str, waits: &str, line: &str) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
@@ -69,7 +68,8 @@ fn internet(kind: &str, waits: &str, line: &str) -> Option<Listener> {
     (*state == waits).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
 }
 
-/// `Num RefCount Protocol Flags Type St Inode Path`; one without a name cannot be reached.
+/// Parses a line of the Unix socket table: `Num RefCount Protocol Flags Type St Inode Path`. Skips unnamed sockets,
+/// which cannot be reached.
 fn unix(line: &str) -> Option<Listener> {
     let mut fields = line.split_whitespace();
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
@@ -79,7 +79,7 @@ fn unix(line: &str) -> Option<Listener> {
     (waits && !name.is_empty()).then(|| Listener { shown: format!("unix {}", name.escape_debug()), uid: None, inode })
 }
 
-/// An address as the tables have it: in words of the machine's byte order, then the port.
+/// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.
 fn address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let words = host.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
@@ -93,11 +93,11 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(host, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Who holds these sockets, as far as that may be seen.
+/// Returns the processes that hold each of these sockets, among those that we may inspect.
 pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Process>>> {
     let mut found: HashMap<u64, Vec<Process>> = HashMap::new();
     for process in process::all()?.processes {
-        // Not this user's to look into, or gone.
+        // The process has exited, or we may not inspect it.
         let Ok(open) = fs::read_dir(format!("/proc/{}/fd", process.id.pid)) else { continue };
         let held: HashSet<u64> =
             open.flatten().filter_map(|entry| socket(&fs::read_link(entry.path()).ok()?)).collect();
@@ -108,7 +108,7 @@ pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Proc
     Ok(found)
 }
 
-/// `socket:[number]`
+/// Extracts the inode from a descriptor link of the form `socket:[inode]`.
 fn socket(link: &std::path::Path) -> Option<u64> {
     link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }

@@ -1,11 +1,11 @@
-//! What a job leaves on its host beyond its own folders: found by comparing the host with what it was before the job.
+//! Detects what a job left on its host, by comparing the host with its state before the job.
 //!
 //! ```text
 //!   before a job: snapshot ──> baseline ──┐
 //!   at its return:            snapshot ───┴──> differences ──> attribution ──> residue
 //! ```
 //!
-//! Never here: removing anything.
+//! Removing residue is the responsibility of `cleanup`.
 
 mod activity;
 mod attribution;

@@ -1,10 +1,8 @@
-//! What was named of the host as residue, until an operator has decided.
+//! Remembers the host residue that was reported, until an operator acts on it.
 //!
-//! Where jobs have the agent's user nothing removes what is there beyond the baseline, and it may be in order. An operator
-//! who resumes the worker has seen it: what is still there then is taken into the baseline. What was not named yet is
-//! not, however often a worker is resumed.
-//!
-//! Never here: what differs.
+//! If jobs run as the agent's user, nothing removes host changes beyond the baseline, and they may be legitimate. An
+//! operator who resumes the worker has seen the report, so any reported items that still exist join the baseline. Items
+//! that were never reported do not, however often the worker is resumed.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -13,18 +11,18 @@ use super::snapshot::Difference;
 use crate::host::Roots;
 use crate::os::record;
 
-/// Notes what a run has named.
+/// Records the residue that a cleaning run reported.
 pub(crate) fn note(roots: &Roots, found: &[Difference]) -> io::Result<()> {
     let things: Vec<&Difference> = found.iter().filter(|difference| difference.may_be_anothers()).collect();
     if things.is_empty() { Ok(()) } else { record::write(&path(roots), &things) }
 }
 
-/// What was named last.
+/// Returns the most recently reported residue.
 pub(crate) fn read(roots: &Roots) -> io::Result<Vec<Difference>> {
     Ok(record::read(&path(roots))?.unwrap_or_default())
 }
 
-/// Forgets it: it was decided, or is gone.
+/// Deletes the record, once the residue has been accepted or has disappeared.
 pub(crate) fn forget(roots: &Roots) -> io::Result<()> {
     match fs::remove_file(path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

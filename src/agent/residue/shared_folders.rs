@@ -1,11 +1,10 @@
-//! Places of the host where every user may leave files, and users that are loaded there.
+//! Lists a user's files in the host's world-writable directories, and the users that have active sessions.
 //!
-//! Of a place the entries count, not what is in them: that is one listing, and each leftover has an entry.
+//! Only top-level entries are listed. That takes one directory read, and every leftover is under some entry.
 //!
-//! Invariants
-//! * What may not be read is an error, never an empty list.
+//! # Invariants
 //!
-//! Never here: whose an entry may be beyond its owner.
+//! * An unreadable shared directory is an error, never an empty list.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,22 +12,21 @@ use std::{fs, io};
 
 use crate::os::mounts;
 
-/// Where memory is shared by name.
+/// The directories that hold named shared memory.
 pub(super) const MEMORY: [&str; 1] = ["/dev/shm"];
-/// Where temporary files go.
+/// The directories that hold temporary files.
 pub(super) const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
-/// Where a host says which users have something running.
+/// The directories in which the host lists the users that have something running.
 const USERS: [&str; 2] = ["/run/user", "/run/systemd/users"];
-/// What hosts themselves make in these places for as long as a service runs: folders of its own, which are mounted there
-/// for it alone.
+/// The name prefixes of the private temporary directories that the host creates for running services.
 const HOSTS_OWN: [&str; 2] = ["systemd-private-", "snap-private-tmp"];
 
 mod limits {
-    /// Entries of one place that are compared; in a larger place it is not known what is new.
+    /// The maximum number of entries compared per directory. Beyond that, new entries cannot be identified.
     pub(super) const ENTRIES: usize = 20_000;
 }
 
-/// What this user has in these places.
+/// Lists the entries that this user owns in these directories.
 pub(super) fn of(uid: u32, places: &[&str]) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for place in places {
@@ -59,13 +57,13 @@ pub(super) fn of(uid: u32, places: &[&str]) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
-/// The users that are loaded, or this one if it is; each as its folder or file.
+/// Lists the runtime directory or file of every active user, or only of the user `only`.
 pub(super) fn users(only: Option<u32>) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for place in USERS {
         let entries = match fs::read_dir(place) {
             Ok(entries) => entries,
-            // A host without such users, or one that does not say.
+            // The host does not track active users here, or does not let us see them.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => continue,
             Err(error) => return Err(named(place, &error)),
         };
@@ -80,17 +78,17 @@ pub(super) fn users(only: Option<u32>) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
-/// A thing with whose it is.
+/// Appends the owner to an item's description.
 pub(super) fn with_owner(thing: &str, uid: u32) -> String {
     format!("{thing} of {uid}")
 }
 
-/// The thing without whose it is.
+/// Removes the owner from an item's description.
 pub(super) fn without_owner(thing: &str) -> &str {
     thing.rsplit_once(" of ").map_or(thing, |(thing, _)| thing)
 }
 
-/// Where the thing really is: on many hosts /tmp is a link to a larger disk, and processes have their files open there.
+/// Returns an item's real path. On many hosts /tmp links to a larger disk, and open files are reported under that path.
 pub(super) fn real(thing: &str) -> PathBuf {
     let path = Path::new(without_owner(thing));
     let place = path.parent().and_then(|place| fs::canonicalize(place).ok());

@@ -1,20 +1,20 @@
-//! What of the host lies around a worker, outside its folders: where a job may leave something that has an owner at best.
+//! Takes snapshots of the host outside a worker's directories, where a job's leftovers can be identified at best by
+//! their owner.
 //!
-//! A look is a line for each thing, by subject; two looks are compared line by line. Of what a job could not reach nothing
-//! is looked at (see `host::reach`). A worker with a user of its own is asked for that user's things alone, and there may
-//! be none, whatever was before. Where jobs have the agent's user, that user's things are noted before each job; what is
-//! there beyond them afterwards is the job's or another's (see `attribution`).
+//! A snapshot has one line per item, grouped by subject, and two snapshots are compared line by line. Anything that a
+//! job could not reach is skipped (see `host::reach`). For a worker with a dedicated user, only that user's items are
+//! listed, and there must be none, whatever existed before. If jobs run as the agent's user, that user's items are
+//! recorded before each job, and any new ones belong either to the job or to someone else (see `attribution`).
 //!
 //! ```text
-//!   before a job: look ──> baseline.json ──┐
-//!   at its return:                look ────┴──> differences, less what is allowed ──> whose ──> residue
+//!   before a job: snapshot ──> baseline.json ──┐
+//!   at its return:                snapshot ────┴──> differences, minus allowed ones ──> attribution ──> residue
 //! ```
 //!
-//! Invariants
-//! * Of what was not looked at before nothing is said, unless the user is the worker's own.
-//! * What is known to be another worker's of this agent is not this one's.
+//! # Invariants
 //!
-//! Never here: removing anything.
+//! * A subject that was not in the earlier snapshot is not reported, unless the worker has a dedicated user.
+//! * An item known to belong to another of this agent's workers is not attributed to this one.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -42,33 +42,34 @@ pub(super) const MEMORY: &str = "memory";
 pub(super) const TEMPORARY: &str = "temporary";
 pub(super) const TIMERS: &str = "timers";
 pub(super) const SCHEDULES: &str = "schedules";
-/// The word for files and links that have something start with the host.
+/// The subject for files and links that start something at boot.
 pub(super) const UNIT_FILES: &str = "unit-files";
 const PROCESSES: &str = "processes";
 pub(super) const USERS: &str = "users";
-/// The word for containers and units that run because a user has ordered them.
+/// The subject for containers and units that a user started.
 pub(super) const UNITS: &str = "units";
-/// The word for files and folders that no job may change.
+/// The subject for files and directories that jobs must not change.
 const GUARDED: &str = "guarded";
-/// The word for a disk that is fuller than it may be.
+/// The subject for disk usage that has grown beyond its limit.
 const ROOM: &str = "disk";
 
-/// What a plan wants looked at.
+/// The parts of the host that a cleaning plan checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SnapshotScope {
     pub(crate) objects: bool,
     pub(crate) sockets: bool,
-    /// Every subject.
+    /// Whether to check every subject.
     pub(crate) everything: bool,
     guarded: Vec<PathBuf>,
     allowed: Vec<String>,
     growth: DiskGrowth,
-    /// The pool's further folders, as the plan names them: these may be the worker's user's, and stay.
+    /// The pool's extra directories, as configured in the plan. The worker's user may own them, and they are not
+    /// residue.
     folders: Vec<String>,
 }
 
 impl SnapshotScope {
-    /// By the kinds of a plan's steps.
+    /// Derives the scope from a plan's steps.
     pub(crate) fn by(plan: &CleaningPlan) -> Self {
         let mut wanted = Self { folders: plan.folders.clone(), ..Self::default() };
         for step in &plan.steps {
@@ -86,12 +87,12 @@ impl SnapshotScope {
         wanted
     }
 
-    /// All subjects, and nothing that a pool names.
+    /// Returns a scope with every subject, but without any pool's guarded paths, exceptions or limits.
     pub(crate) fn subjects() -> Self {
         Self { objects: true, sockets: true, everything: true, ..Self::default() }
     }
 
-    /// Of it, what a step of this kind looks at.
+    /// Narrows the scope to what a step of this kind checks.
     pub(crate) fn of_kind(&self, kind: Kind) -> Self {
         match kind {
             Kind::Baseline => self.clone(),
@@ -104,30 +105,30 @@ impl SnapshotScope {
         }
     }
 
-    /// Whether the disk may grow by so much only.
+    /// Returns `true` if the plan limits the growth of disk usage.
     pub(crate) fn bounds_growth(&self) -> bool {
         self.growth.is_bounded()
     }
 
-    /// Whether there is nothing to look at.
+    /// Returns `true` if the scope has nothing to check.
     pub(crate) fn is_nothing(&self) -> bool {
         !self.objects && !self.sockets && !self.everything
     }
 }
 
-/// One look.
+/// The state of the host outside a worker's directories, at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostSnapshot {
-    /// How often each thing is there, by subject.
+    /// The number of occurrences of each item, grouped by subject.
     subjects: BTreeMap<String, BTreeMap<String, u32>>,
-    /// What guarded files and folders are.
+    /// The summary of each guarded file or directory, by path.
     guarded: BTreeMap<String, String>,
-    /// How full the disk is, where that is compared.
+    /// The disk usage, if the plan limits its growth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     room: Option<DiskUsage>,
 }
 
-/// One thing that is there and was not, or is not there or not the same and was.
+/// An item that has appeared, disappeared or changed between two snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Difference {
     pub(crate) subject: String,
@@ -139,27 +140,29 @@ impl Difference {
         Self { subject: subject.to_owned(), thing: thing.into() }
     }
 
-    /// Whether it is a container or a unit, which has no owner.
+    /// Returns `true` if the item is a container or unit. These have no owner.
     pub(crate) fn is_unit(&self) -> bool {
         self.subject == UNITS
     }
 
-    /// Whether it may be another's, and then be in order. What a pool has named for itself never is.
+    /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to a
+    /// pool's guarded paths or disk limit.
     pub(super) fn may_be_anothers(&self) -> bool {
         self.subject != GUARDED && self.subject != ROOM
     }
 }
 
 impl HostSnapshot {
-    /// Looks at what counts for this worker, as far as its jobs have reached.
+    /// Takes a snapshot of the `wanted` parts of the host that this worker's jobs could reach.
     pub(crate) fn look(roots: &Roots, wanted: &SnapshotScope, reach: Reach) -> io::Result<Self> {
         let mut around = Self::default();
         let me = rustix::process::geteuid();
         let (own, user) = (roots.uid(), roots.uid().unwrap_or(me.as_raw()));
         if reach == Reach::Everything {
             around.look_at_objects(wanted, user)?;
-            // Sockets and processes of the agent's user belong to living programs, and no job of the worker lives: the agent
-            // has adopted their orphans, and `strays` has ended them, unless the host cannot do that.
+            // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
+            // processes is alive. The agent has adopted any orphans and `strays` has killed them, unless the host lacks
+            // subreapers.
             if own.is_some() || !roots.host().capabilities().subreaper {
                 around.look_at_processes(wanted, roots)?;
             }
@@ -179,13 +182,13 @@ impl HostSnapshot {
             }
         }
         if wanted.everything && daemons::may_ask(roots) {
-            // What its jobs cannot have ordered they have not.
+            // Skip units that the worker's jobs could not have started.
             let activity = Activity::since(roots)?;
             let ordered = activity.job_startable_units().filter(|unit| daemons::may_order(roots, unit));
             around.add(UNITS, ordered.cloned());
         }
         if wanted.everything && reach != Reach::Nothing {
-            // Root writes all users'.
+            // A job running as root can write any user's files.
             let counts = |owner: u32| owner == user || (own.is_none() && me.is_root());
             let listed =
                 [(TIMERS, timers::tables()?), (SCHEDULES, timers::schedules()?), (UNIT_FILES, unit_files::all()?)];
@@ -197,7 +200,7 @@ impl HostSnapshot {
             for path in &wanted.guarded {
                 around.guarded.insert(mounts::shown(path), guarded::look(path)?);
             }
-            // What waits to be deleted is no growth, and how much it is nobody knows.
+            // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
             if wanted.growth.is_bounded() && !aside::has_pending_deletions(roots.host())? {
                 around.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
             }
@@ -242,12 +245,13 @@ impl HostSnapshot {
         }
     }
 
-    /// Whether this thing was there.
+    /// Returns `true` if the snapshot contains this item.
     pub(super) fn has(&self, difference: &Difference) -> bool {
         self.subjects.get(&difference.subject).is_some_and(|things| things.contains_key(&difference.thing))
     }
 
-    /// Takes these things as being in order, as far as they still are so `now`: what was put right meanwhile is not missed.
+    /// Applies the reported differences to this snapshot if they still hold in `now`. A difference that has since been
+    /// fixed is skipped, so that the fix is not reported as a change.
     pub(crate) fn accept(&mut self, named: Vec<Difference>, now: &Self) {
         for difference in named {
             match difference.thing.strip_suffix(GONE).map(|thing| Difference::new(&difference.subject, thing)) {
@@ -260,27 +264,29 @@ impl HostSnapshot {
         }
     }
 
-    /// Takes over how full the disk was, where this look has not compared that.
+    /// Carries the disk usage over from `before` if this snapshot did not measure it.
     pub(crate) fn keep_room(&mut self, before: Option<&Self>) {
         self.room = self.room.or(before.and_then(|before| before.room));
     }
 
-    /// Takes the things of another look for this one's, and keeps what a pool has named.
+    /// Replaces this snapshot's items with those of `newer`, keeping the guarded paths and disk usage.
     pub(crate) fn renew(&mut self, look: Self) {
         self.subjects = look.subjects;
     }
 
-    /// What differs from `before`. `own_user`: what is looked at is the worker's own in any case.
+    /// Returns the differences from `before`. Set `own_user` if the worker has a dedicated user, whose items all count
+    /// as new.
     pub(crate) fn beyond(&self, before: Option<&Self>, own_user: bool, wanted: &SnapshotScope) -> Vec<Difference> {
         let mut found = Vec::new();
         let nothing = BTreeMap::new();
         for (subject, things) in &self.subjects {
             let known = before.and_then(|before| before.subjects.get(subject));
-            // No unit says whose it is.
+            // Units have no owner, so they are always compared with the earlier snapshot.
             let Some(known) = (if own_user && subject != UNITS { Some(&nothing) } else { known }) else { continue };
             let more = things.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| Difference::new(subject, thing)));
-            // A timer of the operator's that is gone will not run, and a service without its link will not start.
+            // Report removals too: an operator's deleted timer will not run, and a service without its link will not
+            // start.
             let starts = [TIMERS, SCHEDULES, UNIT_FILES].contains(&subject.as_str());
             let is_gone = |thing: &&String| !things.contains_key(*thing) && !timers::goes_by_itself(thing);
             let gone = known.keys().filter(|thing| starts && is_gone(thing));
@@ -302,10 +308,10 @@ impl HostSnapshot {
     }
 }
 
-/// What follows the name of a thing that was there and is not.
+/// The suffix added to the description of an item that has disappeared.
 const GONE: &str = " is gone";
 
-/// Processes and supervisors of the agent's other workers.
+/// Returns the processes and supervisors of the agent's other workers.
 fn of_others(roots: &Roots) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
     for other in roots.host().others(roots.worker())? {
@@ -331,7 +337,7 @@ fn sockets(own: Option<u32>, others: &HashSet<Id>) -> io::Result<Vec<String>> {
     Ok(shown.collect())
 }
 
-/// Orphaned processes of the agent's user, as daemons are, but for those of others' jobs.
+/// Lists the orphaned processes (such as daemons) of the agent's user, excluding those of other workers' jobs.
 fn orphans(others: &HashSet<Id>) -> io::Result<Vec<String>> {
     let all = process::all()?.processes;
     let line = process::ancestors_in(&all);
@@ -344,7 +350,7 @@ fn orphans(others: &HashSet<Id>) -> io::Result<Vec<String>> {
             && !line.contains(&process.id.pid)
             && !others.contains(&process.id)
     });
-    // One whose user may not be seen is another's.
+    // If we cannot read a process's user, it belongs to someone else.
     let mine = orphaned.filter(|process| process::has_user(process.id.pid, me).unwrap_or(false));
     Ok(mine.map(process::Process::shown).collect())
 }

@@ -1,15 +1,14 @@
-//! Timers, which start something later: crontabs, at-jobs, the scripts that cron runs each day, and those that were ordered
-//! of systemd until the next boot.
+//! Lists scheduled tasks: crontabs, at jobs, periodic cron scripts and transient systemd timers.
 //!
-//! What only notes when something ran last, as anacron does in /var/spool/anacron, changes by itself and is no timer. An
-//! at-job goes when its time has come. While it runs it has another name, and its output lies beside it.
+//! Files that only record when something last ran, such as /var/spool/anacron, change on their own and are ignored. An
+//! at job disappears once it is due. While it runs it has a different name, and its output is stored nearby.
 //!
 //! ```text
-//!   atjobs/a0000701c0ffee   at-job 7: the last eight digits are its time, in minutes since 1970
-//!   atjobs/=0000701c0ffee   the same while it runs             atspool/a0000701c0ffee   what it has printed
+//!   atjobs/a0000701c0ffee   at job 7: the last eight digits are its due time, in minutes since 1970
+//!   atjobs/=0000701c0ffee   the same job while it runs         atspool/a0000701c0ffee   its output
 //! ```
 //!
-//! Never here: what a timer would start; timers with a lasting unit file, see `unit_files`.
+//! Timers with a persistent unit file are listed in `unit_files`.
 
 use std::io;
 use std::path::Path;
@@ -22,14 +21,14 @@ const fn place(path: &'static str, depth: u32, counts: fn(&[u8]) -> bool) -> Fil
     FileFolder { path, depth, counts }
 }
 
-/// Where cron and at of the usual distributions look.
+/// The locations of crontabs and at jobs on common distributions.
 const TABLES: [FileFolder; 4] = [
     place("/etc/crontab", 0, every),
     place("/etc/cron.d", 1, every),
     place("/var/spool/cron", 2, |name| waits(name) && name != b"atspool"),
     place("/var/spool/at", 2, |name| waits(name) && name != b"spool"),
 ];
-/// What /etc/crontab and anacron have run as root, at-jobs of other distributions, and timers without a lasting file.
+/// The locations of periodic cron and anacron scripts, other distributions' at jobs, and transient systemd timers.
 const SCHEDULES: [FileFolder; 7] = [
     place("/etc/anacrontab", 0, every),
     place("/etc/cron.hourly", 1, every),
@@ -40,31 +39,31 @@ const SCHEDULES: [FileFolder; 7] = [
     place("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
 ];
 
-/// Where at-jobs are, and where the output of those that run is.
+/// The directories that hold at jobs and the output of running ones.
 const AT_JOBS: [&str; 5] =
     ["/var/spool/cron/atjobs", "/var/spool/cron/atspool", "/var/spool/at", "/var/spool/at/spool", "/var/spool/atjobs"];
 
-/// Digits at the end of an at-job's name that are its time, and all characters of such a name.
+/// The number of trailing digits in an at job's name that encode its due time.
 const TIME: usize = 8;
 const NAME: usize = 14;
 
-/// Tables of timers.
+/// Lists the host's crontabs and at jobs.
 pub(super) fn tables() -> io::Result<Vec<ListedFile>> {
     file_list::all(&TABLES)
 }
 
-/// Timers beside those in tables.
+/// Lists the scheduled tasks that [`tables`] does not cover.
 pub(super) fn schedules() -> io::Result<Vec<ListedFile>> {
     file_list::all(&SCHEDULES)
 }
 
-/// Whether a file in a spool is no at-job that runs, and not the number of the last one.
+/// Returns `true` unless a spool file is a running at job or the job counter.
 fn waits(name: &[u8]) -> bool {
     name != b".SEQ" && !name.starts_with(b"=")
 }
 
-/// Whether a timer that is gone has only fired: an at-job's time has come, and one without a lasting file ends then.
-/// Baselines of release 0.1.0 hold also the dates of anacron's last runs.
+/// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
+/// also covers anacron's timestamps, which baselines from release 0.1.0 include.
 pub(super) fn goes_by_itself(shown: &str) -> bool {
     ["/run/", "/var/spool/anacron/"].iter().any(|place| shown.starts_with(place)) || has_fired(shown, SystemTime::now())
 }
@@ -99,7 +98,7 @@ mod tests {
         assert!(places.clone().all(|place| !Path::new("/var/spool/anacron").starts_with(place.path)));
     }
 
-    /// Names as `at` and `atd` make them.
+    /// The file names match those that `at` and `atd` create.
     #[test]
     fn an_at_job_that_runs_is_no_timer_any_more() {
         let place = tempfile::tempdir().unwrap();

@@ -1,15 +1,14 @@
-//! Unit files, by which systemd knows a service, a timer or a socket, and the links that have one start with the host.
+//! Lists systemd unit files, and the links that enable units at boot.
 //!
 //! ```text
-//!   /etc/systemd/system/x.service                            brought by hand, or by a job
-//!   /etc/systemd/system/multi-user.target.wants/x.service    a link: x starts with the host
-//!   /usr/lib/systemd/system/x.service                        brought by a package
+//!   /etc/systemd/system/x.service                            installed by hand, or by a job
+//!   /etc/systemd/system/multi-user.target.wants/x.service    a link that starts x at boot
+//!   /usr/lib/systemd/system/x.service                        installed by a package
 //! ```
 //!
-//! Packages have hundreds of them, and change them whenever they are updated. So those are not listed; but a service that
-//! has begun during a job, and whose file is no older than the job, is the job's: a host starts only what it had.
-//!
-//! Never here: what runs, see `units`.
+//! Packages install hundreds of unit files and change them with every update, so theirs are not listed. However, a
+//! service that started during a job and whose file is no older than the job is attributed to the job, since a host
+//! only starts services that it already had.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -20,21 +19,21 @@ use super::file_list;
 use super::file_list::{FileFolder, ListedFile, every};
 use crate::os::mounts;
 
-/// Where operators, and the tools that packages bring, put files and links. With the scripts of older service managers.
+/// The locations where operators and package scripts put unit files and links, plus those of SysV init scripts.
 const LISTED: [FileFolder; 7] = [
     FileFolder { path: "/etc/systemd/system", depth: 2, counts: is_no_snaps },
     FileFolder { path: "/etc/systemd/user", depth: 2, counts: is_no_snaps },
     FileFolder { path: "/usr/local/lib/systemd/system", depth: 2, counts: every },
     FileFolder { path: "/etc/init.d", depth: 1, counts: every },
     FileFolder { path: "/etc/rc.local", depth: 0, counts: every },
-    // Where Red Hat's hosts have them: the two above are links there, and no link is followed.
+    // Red Hat hosts keep the files here. The two paths above are symlinks on such hosts, and are not followed.
     FileFolder { path: "/etc/rc.d/init.d", depth: 1, counts: every },
     FileFolder { path: "/etc/rc.d/rc.local", depth: 0, counts: every },
 ];
-/// The same for services of one user, below the home.
+/// The directory of a user's own units, relative to the home directory.
 const OF_USER: &str = ".config/systemd/user";
 
-/// Where a service's file may be, the one that counts first.
+/// The directories that may hold a service's persistent unit file, in order of precedence.
 const LASTING: [&str; 7] = [
     "etc/systemd/system",
     "etc/systemd/system.attached",
@@ -44,13 +43,12 @@ const LASTING: [&str; 7] = [
     "usr/lib/systemd/system",
     "lib/systemd/system",
 ];
-/// Files that systemd makes itself: from other settings whenever it reads them, and for services that D-Bus starts. Units that
-/// somebody has ordered have such files, too, and are known by them (see `units`).
+/// The directories of unit files that systemd generates, either from other configuration or for services that D-Bus
+/// starts. Transient units that users start have their files here too (see `units`).
 const GENERATED: [&str; 4] =
     ["run/systemd/generator.early", "run/systemd/generator", "run/systemd/generator.late", "run/systemd/transient"];
 
-/// Files and links of services beyond those of packages. One that is new has something start with the host, or keeps it
-/// from that.
+/// Lists the unit files and links that do not come from packages. A new one can enable or disable something at boot.
 pub(super) fn all() -> io::Result<Vec<ListedFile>> {
     let mut found = file_list::all(&LISTED)?;
     if let Some(home) = home() {
@@ -64,31 +62,32 @@ pub(super) fn all() -> io::Result<Vec<ListedFile>> {
     Ok(found)
 }
 
-/// The line of a link: where it leads is what it says.
+/// Returns the snapshot line for a symlink, which shows its target, or `None` if `path` is not a symlink.
 fn link(path: &Path) -> Option<String> {
     let target = std::fs::read_link(path).ok()?;
     Some(format!("{} leads to {}", mounts::shown(path), mounts::shown(&target)))
 }
 
-/// Snaps have their files written anew whenever they are updated, which the host does by itself.
+/// Returns `true` unless the file belongs to a snap. The host rewrites those files whenever it updates a snap
+/// automatically.
 fn is_no_snaps(name: &[u8]) -> bool {
     !name.starts_with(b"snap.") && !name.starts_with(b"snap-")
 }
 
-/// The home of the agent's user; a service of root's need not be told.
+/// Returns the home directory of the agent's user. A service running as root may have no `HOME` set.
 fn home() -> Option<PathBuf> {
     let told = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
     told.or_else(|| rustix::process::geteuid().is_root().then(|| PathBuf::from("/root")))
 }
 
-/// Whether somebody has brought this service of the system's since then: its file was made or changed, or is gone again.
-/// `root`: where the host's folders are.
+/// Returns `true` if this system service's unit file was created or changed after `since`, or has been deleted again.
+/// `root` is the host's root directory.
 pub(super) fn is_brought_since(root: &Path, service: &str, since: SystemTime) -> bool {
-    // An agent in a container may see the host's services, and has none of their files.
+    // An agent in a container may see the host's services but none of their files.
     if !root.join("run/systemd/system").is_dir() {
         return false;
     }
-    // `x@1.service` has the file `x@.service`.
+    // The unit file for `x@1.service` is the template `x@.service`.
     let template = service.split_once('@').map(|(name, _)| format!("{name}@.service"));
     let names = [Some(service.to_owned()), template];
     let files = |folder: &str| names.iter().flatten().map(|name| root.join(folder).join(name)).collect::<Vec<_>>();
@@ -99,7 +98,7 @@ pub(super) fn is_brought_since(root: &Path, service: &str, since: SystemTime) ->
     }
 }
 
-/// When a file or a link was made or changed in any way. Whoever changes it cannot choose that.
+/// Returns the ctime of a file or link, which, unlike the mtime, cannot be set by whoever changes it.
 fn changed_at(file: &Path) -> Option<SystemTime> {
     let status = std::fs::symlink_metadata(file).ok()?;
     let (seconds, nanos) = (u64::try_from(status.ctime()).ok()?, u32::try_from(status.ctime_nsec()).ok()?);

@@ -1,22 +1,21 @@
-//! What the host's service managers run: units of systemd and containers, by their cgroups.
+//! Lists the systemd units and containers running on the host, by their cgroups.
 //!
-//! A job can have a daemon start something: `docker run -d`, `systemd-run`, `virsh start`. That is no process of the
-//! job's. It has the daemon for a parent, nothing of the job's environment, and a cgroup that was not there before. The
-//! host's own services and timers begin meanwhile, too, so that a new cgroup alone says little. These have a unit file;
-//! what a user has ordered has none that lasts, or is a container.
+//! A job can ask a daemon to start something, with `docker run -d`, `systemd-run` or `virsh start`. The result is not
+//! one of the job's processes: its parent is the daemon, it has none of the job's environment, and it has a new cgroup.
+//! The host's own services and timers also start during a job, so a new cgroup alone proves little. However, those have
+//! a persistent unit file, whereas anything that a user requested is transient or a container.
 //!
 //! ```text
 //!   system.slice/cron.service                     the host's: it has a unit file
-//!   system.slice/docker-<id>.scope   docker/<id>  ordered: a container
-//!   system.slice/run-u7.service                   ordered: its unit file is in /run/systemd/transient
-//!   user.slice/user-1000.slice/session-3.scope    a person who is logged in
-//!   kubepods.slice                                the kubelet's alone, and not looked at
+//!   system.slice/docker-<id>.scope   docker/<id>  requested: a container
+//!   system.slice/run-u7.service                   requested: its unit file is in /run/systemd/transient
+//!   user.slice/user-1000.slice/session-3.scope    a login session
+//!   kubepods.slice                                managed by the kubelet, and ignored
 //! ```
 //!
-//! Invariants
-//! * Nothing below this agent's own group is listed.
+//! # Invariants
 //!
-//! Never here: who has ordered one, or may have; ending one.
+//! * Nothing below this agent's own cgroup is listed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,55 +25,55 @@ use super::ended::EndedTime;
 use crate::os::cgroup::Cgroup;
 use crate::os::{cgroup, kernel, mounts};
 
-/// Where systemd keeps the files of units that were ordered and end with the boot; the second one below a user's folder.
+/// The directories under /run that hold transient unit files, for the system and for a user.
 const TRANSIENT: [&str; 2] = ["systemd/transient", "user/{uid}/systemd/transient"];
 
-/// Units without a lasting file that are the host's own all the same: snaps move themselves into such, and D-Bus makes them
-/// for services that it starts when they are called.
+/// The name prefixes of transient units that still belong to the host: the scopes that snaps move into, and services
+/// that D-Bus starts on demand.
 const HOSTS_OWN: [&str; 2] = ["snap.", "dbus-:"];
 
 mod limits {
-    /// Folders that were looked into; a host has some hundreds.
+    /// The maximum number of cgroups to inspect. A typical host has a few hundred.
     pub(super) const FOLDERS: usize = 20_000;
-    /// How deep slices and folders of containers nest.
+    /// The maximum depth of nested slices and container directories.
     pub(super) const DEPTH: usize = 8;
-    /// The length of a container's id.
+    /// The length of a container ID.
     pub(super) const ID: usize = 64;
 }
 
-/// What a unit is, in a search for leftovers.
+/// The classification of a unit when searching for a job's leftovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// The host's own.
+    /// A service that belongs to the host.
     Service,
-    /// A user ordered it: a container, or a unit without a lasting file.
+    /// A container or transient unit that a user requested.
     Ordered,
-    /// A user is logged in.
+    /// A user's login session.
     Session,
 }
 
-/// One unit that has processes.
+/// A unit that has running processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Unit {
     pub(crate) kind: Kind,
-    /// The processor time that its processes have had, in microseconds; none where the kernel does not say.
+    /// The CPU time that the unit has used, in microseconds, or `None` if the kernel does not report it.
     pub(crate) used: Option<u64>,
 }
 
-/// Where units are looked for.
+/// The paths needed to list the host's units.
 #[derive(Debug, Clone)]
 pub(crate) struct UnitFolders {
-    /// The mount of cgroup v2.
+    /// The mount point of cgroup v2.
     groups: PathBuf,
-    /// /run.
+    /// The runtime directory, normally /run.
     run: PathBuf,
-    /// The agent's own group.
+    /// The agent's own cgroup.
     own: Option<PathBuf>,
     uid: u32,
 }
 
 impl UnitFolders {
-    /// Those of this host; none without cgroup v2.
+    /// Returns the paths for this host, or `None` if it has no cgroup v2.
     pub(crate) fn of_host() -> io::Result<Option<Self>> {
         let uid = rustix::process::geteuid().as_raw();
         let mount = mounts::read()?.into_iter().find(|mount| mount.kind == b"cgroup2");
@@ -82,7 +81,8 @@ impl UnitFolders {
         Ok(mount.map(|mount| Self { groups: mount.point, run: PathBuf::from("/run"), own, uid }))
     }
 
-    /// The processor time of what has ended: of the host's services and of people's programs for root, else of this user's.
+    /// Returns the CPU time of exited units. For root this covers all services and user programs, and otherwise only
+    /// this user's.
     pub(super) fn ended(&self) -> EndedTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
@@ -94,13 +94,13 @@ impl UnitFolders {
             .fold(EndedTime::default(), EndedTime::plus)
     }
 
-    /// All units, by their cgroups.
+    /// Lists all running units, keyed by cgroup path.
     pub(crate) fn units(&self) -> io::Result<BTreeMap<String, Unit>> {
         let (mut found, mut open, mut seen) = (BTreeMap::new(), vec![(PathBuf::new(), 0)], 0);
         while let Some((group, depth)) = open.pop() {
             let entries = match fs::read_dir(self.groups.join(&group)) {
                 Ok(entries) => entries,
-                // Gone, or not this user's to see.
+                // The cgroup was removed, or we may not read it.
                 Err(_) if depth > 0 => continue,
                 Err(error) => return Err(error),
             };
@@ -129,7 +129,7 @@ impl UnitFolders {
         Ok(found)
     }
 
-    /// What a group with this name is; none for one that only holds others.
+    /// Classifies a cgroup by its name. Returns `None` for one that only contains other cgroups.
     fn kind(&self, name: &str) -> Option<Kind> {
         if container_id(name).is_some() {
             return Some(Kind::Ordered);
@@ -154,8 +154,8 @@ impl UnitFolders {
     }
 }
 
-/// The id of the container that a group with this name is of: `docker-<id>.scope` where systemd makes the groups, `<id>`
-/// below a folder of the daemon's where it does so itself.
+/// Extracts the container ID from a cgroup's name, which is `docker-<id>.scope` if systemd creates the cgroups, or just
+/// `<id>` if the daemon does.
 pub(super) fn container_id(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     if let Some(id) = name.strip_prefix("lxc.payload") {
@@ -165,13 +165,13 @@ pub(super) fn container_id(name: &str) -> Option<&str> {
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(id)
 }
 
-/// The unit that a process is in, of these.
+/// Returns the name of the unit among `units` that contains this process.
 pub(crate) fn unit_of(pid: crate::os::process::Pid, units: &BTreeMap<String, Unit>) -> Option<String> {
     let group = cgroup::group_of(pid)?;
     group.ancestors().map(mounts::shown).find(|group| units.contains_key(group))
 }
 
-/// The processor time that a group has had, with all that was ever in it, in microseconds.
+/// Returns the CPU time used by every process that was ever in a cgroup, in microseconds.
 pub(super) fn used(group: &Path) -> Option<u64> {
     let text = kernel::text(group.join("cpu.stat")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("usage_usec "))?.trim().parse().ok()

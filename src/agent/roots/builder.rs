@@ -1,13 +1,13 @@
-//! The builder of a pool: it makes templates, and tries roots before jobs get them.
+//! Builds a pool's templates, and tests fresh roots before jobs get them.
 //!
-//! To the host it is one more worker, `<pool>._root`, which the registry never hears of. So `prepare` runs as any job does, and what a
-//! crash leaves of it is found by name.
+//! To the host, the builder is one more worker, `<pool>._root`, which the registry does not know about. `prepare`
+//! therefore runs like any job, and anything left after a crash can be found by that name.
 //!
 //! ```text
-//!   a trial without any file ──> fetch ──> base ──> prepare ──> sync, rename        a trial with `start`
+//!   test an empty root ──> fetch ──> base ──> prepare ──> sync, rename        test a root with `start`
 //! ```
 //!
-//! Never here: when a template is made, see `keeper`.
+//! `keeper` decides when to build a template.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,37 +29,38 @@ use crate::processes::{self, Control, Scope, StepError, Tally, Target};
 use crate::sandbox::root::{BASE, PREPARED, RootSpec, UPPER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
-/// What a builder is called among its pool's workers. No worker's name has this form.
+/// The builder's worker name within its pool. No real worker can have this name.
 pub(super) const NAME: &str = "_root";
 
 mod limits {
     use std::time::Duration;
 
-    /// Between two looks at a root or a command.
+    /// The interval for polling a root that is being created or a running command.
     pub(super) const LOOK: Duration = Duration::from_millis(40);
-    /// For the daemons of `prepare` to put their files in order, and for all to be gone.
+    /// The grace period for daemons started by `prepare` to flush their files and exit.
     pub(super) const GRACE: Duration = Duration::from_secs(10);
     pub(super) const ENDING: Duration = Duration::from_secs(30);
-    /// A trial, with the two minutes of `start`.
+    /// The timeout for testing a root, including the two minutes allowed for `start`.
     pub(super) const TRIAL: Duration = Duration::from_secs(180);
-    /// Of what `prepare` prints: in the reason of a failure, and in its log.
+    /// The number of bytes of `prepare`'s final output to include in a failure message.
     pub(super) const LAST_WORDS: usize = 300;
     pub(super) const LOG: u64 = 16 << 20;
 }
 
-/// A pool's builder, at work until it is cancelled.
+/// Builds templates for one pool, until it is cancelled.
 pub(super) struct Builder {
     pub(super) roots: Roots,
     pub(super) cancel: CancellationToken,
 }
 
-/// The folders of a pool's builder.
+/// Returns the worker paths of a pool's builder.
 pub(super) fn roots_of(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
     host.unlisted_roots(&format!("pools/{pool}/workers/{NAME}"))
 }
 
 impl Builder {
-    /// Makes a template. The caller has the lock of its key. `is_first`: these settings have none on this host.
+    /// Builds a template. The caller must hold the lock for its key. Set `is_first` if this host has no template for
+    /// these settings yet.
     pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
         let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TRIAL), &self.cancel);
@@ -76,7 +77,7 @@ impl Builder {
             prepared: None,
         };
 
-        // What the host lacks is known at once, not after a long download.
+        // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
         let bare = RootSettings { start: Vec::new(), ..settings.clone() };
         self.try_out(&Current { settings: bare.clone(), template: template.clone() }).await?;
@@ -107,7 +108,7 @@ impl Builder {
         blocking(move || Ok(template.complete()?)).await
     }
 
-    /// Makes one root, and removes it.
+    /// Tests a template by creating one root from it and removing it again.
     pub(super) async fn try_out(&self, current: &Current) -> Result<(), StepError> {
         let made = async {
             let lease = self.next_lease().await?;
@@ -122,7 +123,7 @@ impl Builder {
         self.clear().await.and(made)
     }
 
-    /// Runs `prepare` as a job, and makes what it has written the template's second layer.
+    /// Runs `prepare` as a job, and keeps the files that it wrote as the template's second layer.
     async fn prepare(&self, current: &Current, control: &Control) -> Result<(), StepError> {
         let lease = self.next_lease().await?;
         let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::spec(&self.roots, current)? };
@@ -167,7 +168,7 @@ impl Builder {
         Err(io::Error::other(format!("root.prepare {how}: {} (see {})", words.trim(), log.display())).into())
     }
 
-    /// Runs a command on the host, as a hook is.
+    /// Runs a command on the host, in the same way as a hook.
     async fn run(
         &self,
         what: &str,
@@ -184,14 +185,15 @@ impl Builder {
         }
     }
 
-    /// A lease of which nothing is there, on a builder that has nothing of earlier ones.
+    /// Clears the builder's earlier leases and returns the paths for a new one.
     async fn next_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))
     }
 
-    /// Ends and removes all that the builder has, whichever agent has begun it. This is not cancelled.
+    /// Kills the builder's processes and removes its leases, including any from an earlier agent. This ignores
+    /// cancellation.
     pub(super) async fn clear(&self) -> Result<(), StepError> {
         let roots = self.roots.clone();
         blocking(move || {
@@ -213,7 +215,7 @@ async fn pause(control: &Control) -> Result<(), StepError> {
     Ok(())
 }
 
-/// Work on files, away from the threads that serve.
+/// Runs blocking file operations on a separate thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
 ) -> Result<T, StepError> {

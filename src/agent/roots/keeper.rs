@@ -1,17 +1,18 @@
-//! Keeps each pool's template as its settings and its source are: a task for each pool, beside the jobs.
+//! Keeps each pool's template up to date with its settings and source, using one background task per pool.
 //!
 //! ```text
-//!   a round: what was current before the agent's start is tried ──> is the newest template stale? ──> make one ──> try it ──> current
+//!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
 //! ```
 //!
-//! A round comes when the settings change, when a return finds the source's packages changed, and every few minutes. The registry
-//! learns of it by receipts: a free worker whose last one says something else asks to be checked again.
+//! A round runs when the settings change, when a return finds that the source's packages have changed, and every few
+//! minutes. The registry learns the result through receipts: a free worker whose last receipt is out of date asks to be
+//! checked again.
 //!
-//! Invariants
-//! * Jobs keep what is current, with the settings that it was tried with, until a newer root has worked.
-//! * A cleaning run waits only where there is nothing current, and for a moment after a change of the settings.
+//! # Invariants
 //!
-//! Never here: making anything, see `builder`.
+//! * Jobs keep using the current template, with the settings that it was tested with, until a newer one passes its
+//!   test.
+//! * A cleaning run only waits if there is no current template, or briefly after the settings change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,21 +36,24 @@ use crate::processes::{Control, StepError, log_and_continue};
 mod limits {
     use std::time::Duration;
 
-    /// Between two rounds. Each looks at every file of the source, and one after a failure makes the template again.
+    /// The time between refresh rounds. Each round inspects every file of the source, and rebuilds the template if the
+    /// last attempt failed.
     pub(super) const ROUNDS: Duration = Duration::from_secs(300);
-    /// What a cleaning run waits for a root of changed settings. Most changes need no new template, and are done by then.
+    /// How long a cleaning run waits for a root with changed settings. Most changes need no new template and finish
+    /// within this time.
     pub(super) const CHANGE: Duration = Duration::from_secs(3);
-    /// Between two tries to get the lock of a key.
+    /// The delay between attempts to lock a template key.
     pub(super) const LOCK: Duration = Duration::from_millis(50);
-    /// Half of the time for which the registry keeps a receipt, and so what it says of the root.
+    /// The age at which a root's status is reported again. This is half the time for which the registry keeps a
+    /// receipt.
     pub(super) const TOLD: Duration = Duration::from_secs(12 * 3600);
 }
 
-/// The templates of an agent's pools.
+/// Manages the templates of all of an agent's pools.
 pub(crate) struct Templates {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, Pool>>,
-    /// Has what was set aside deleted.
+    /// Wakes the task that deletes directories that were set aside.
     deletes: Arc<Notify>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -57,13 +61,13 @@ pub(crate) struct Templates {
 
 #[derive(Default)]
 struct Pool {
-    /// Of the newest settings that were heard of.
+    /// The generation of the newest pool settings seen so far.
     generation: u64,
     keeper: Option<Keeper>,
     status: watch::Sender<Status>,
-    /// Held by the task of a keeper: the next one begins when that has ended.
+    /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// What each worker's last receipt says of the root, and since when.
+    /// The root status in each worker's last receipt, and the time at which it was reported.
     told: BTreeMap<String, (String, Instant)>,
 }
 
@@ -75,13 +79,13 @@ struct Keeper {
 
 #[derive(Debug, Clone, Default)]
 struct Status {
-    /// What jobs get. It has worked since the agent was started.
+    /// The template that jobs get. It has passed a test since the agent started.
     current: Option<Arc<Current>>,
-    /// Whether that is not what the pool asks for, and another is on its way.
+    /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_making: bool,
-    /// Why the last round has brought none.
+    /// The error from the last round, if it failed.
     failure: Option<String>,
-    /// The source's stamp when the last round began.
+    /// The source's stamp at the start of the last round.
     stamp: String,
 }
 
@@ -96,7 +100,7 @@ impl Templates {
         Arc::new(Self { host, pools: Mutex::default(), deletes, tasks, stop })
     }
 
-    /// Takes note of a pool's settings, unless newer ones are known.
+    /// Applies a pool's root settings, unless a newer generation is already known.
     pub(crate) fn want(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
         let mut pools = self.pools.lock();
         let is_new = !pools.contains_key(pool);
@@ -106,7 +110,8 @@ impl Templates {
             return;
         }
         known.generation = generation;
-        // At the first word of a pool without a root, an earlier agent may have left one.
+        // The first time we see a pool without a root, continue anyway, since an earlier agent may have left a
+        // template.
         if is_same && !(is_new && self.host.state().join(store::TEMPLATES).exists()) {
             return;
         }
@@ -134,14 +139,16 @@ impl Templates {
         });
     }
 
-    /// A root could not be made: the pool's is tried again before its workers are offered.
+    /// Marks a pool's template as untested after a root failed, so that it is tested again before its workers become
+    /// available.
     pub(crate) fn doubt(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
     }
 
-    /// Step `root`: waits until the worker's pool has a root, and says which; or why it has none.
+    /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
+    /// the root, or says why there is none.
     pub(crate) async fn check(&self, roots: &Roots, control: &Control) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
@@ -167,7 +174,7 @@ impl Templates {
             Some(Ok(Ok(status))) => status.clone(),
         };
         let Some(words) = status.words() else { return Ok(Err(status.failure.unwrap_or_default())) };
-        // A host that has no ids left for this worker says so before a job comes.
+        // Report now, before a job arrives, if the host has no user IDs left for this worker.
         if let Err(error) = roots.root_ids() {
             return Ok(Err(error.to_string()));
         }
@@ -177,7 +184,8 @@ impl Templates {
         Ok(Ok(words))
     }
 
-    /// What a job of this pool gets. `settings`: those of its lease, which begin a keeper where the agent has none yet.
+    /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
+    /// the pool has none yet.
     pub(crate) fn current(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<Current>> {
         self.want(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
@@ -188,7 +196,7 @@ impl Templates {
         })
     }
 
-    /// The workers whose last receipt says something else of the root than is so.
+    /// Returns the workers whose last receipt has an outdated root status.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = Vec::new();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
@@ -227,7 +235,8 @@ impl Templates {
         status.send_modify(|status| (status.is_making, status.failure) = (false, failure));
     }
 
-    /// Lets go of the templates of this pool, and of pools that have no worker here, and has those deleted that nothing needs.
+    /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
+    /// deletion of unused templates.
     async fn tidy(&self, without_root: Option<&str>) {
         let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
         let tidied = async {
@@ -257,7 +266,7 @@ impl Templates {
     }
 }
 
-/// Sees that what is current is of these settings, and of the source as it is.
+/// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
 async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sender<Status>) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
     host.settle()?;
@@ -284,7 +293,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
         tokio::time::sleep(limits::LOCK).await;
     };
     let newest = store::newest(&folder, &key);
-    // A source that has gone leaves its template as it is, unless it can be fetched.
+    // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(Source::Host | Source::Folder(_))) if !newest.links_only_packages => false,
@@ -300,7 +309,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
             status.send_modify(|status| status.is_making = true);
             let template = builder.make(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
-            // `fetch` has changed it.
+            // Update the stamp, since `fetch` may have changed the source.
             status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
             template
         }
@@ -320,14 +329,15 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
 }
 
 impl Status {
-    /// Which root the next job gets, for a receipt; none if it gets none.
+    /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
     fn words(&self) -> Option<String> {
         let Current { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
             template.prepared.map(|(took, _)| format!(", prepared in {}s", took.as_secs())).unwrap_or_default();
         let network = if settings.network() == root_settings::Network::Host { "the host's" } else { "own" };
-        // While a failed one is tried again nothing changes: each change has the free workers checked.
+        // Keep the text unchanged while retrying a failed build, because every change triggers a check of the free
+        // workers.
         let next = match &self.failure {
             Some(failure) => format!("{FAILED}{failure}"),
             None if self.is_making => MAKING.to_owned(),

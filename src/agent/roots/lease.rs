@@ -1,13 +1,14 @@
-//! The root of a worker's next lease: made ahead while the worker is free, or else when the lease's first command comes.
+//! Provides the fresh root for a worker's next lease, either in advance while the worker is free or when the lease's
+//! first command arrives.
 //!
-//! One that is made ahead lies where a lease with the token of the last cleaning run would. So the next run removes it like any
-//! lease's, whether or not a job has had it, and no agent needs to remember it.
+//! A root created in advance is stored as if it were a lease whose token is that of the last cleaning run. The next run
+//! therefore removes it like any other lease, whether or not a job used it, and the agent does not need to remember it.
 //!
-//! Invariants
-//! * A root that lives has served no earlier lease: step `stop` is in every run, and ends it.
-//! * A job gets one that was made ahead only if a new one would be the same.
+//! # Invariants
 //!
-//! Never here: mounting.
+//! * A live root has never served an earlier lease, because every cleaning run includes the `stop` step, which kills
+//!   it.
+//! * A job only gets a root created in advance if a new one would be identical.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -27,10 +28,10 @@ use crate::sandbox::root::{Device, HOME, LOCK, Made, Network, ROOT, RootPlace, R
 use crate::sandbox::{HelperTask, user_names};
 use crate::{failpoint, supervisor};
 
-/// Where root finds programs in every distribution.
+/// A search path for the root user that works on every distribution.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Says why this host gives no fresh roots, as far as that is known without a trial.
+/// Checks, without creating one, that this host supports fresh roots. The error says what is missing.
 pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
     let has = roots.host().capabilities();
     Err(io::Error::other(match () {
@@ -44,7 +45,7 @@ pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
     }))
 }
 
-/// What a root of this worker is made of now, but for further folders.
+/// Builds the specification of a fresh root for this worker, without the pool's extra directories.
 pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> io::Result<RootSpec> {
     check_host(roots)?;
     let (host, worker) = (roots.host(), roots.worker());
@@ -54,7 +55,7 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
             |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", folder.display()));
         source::refuse_own("root.show", &fs::canonicalize(folder.join(".")).map_err(named)?, host)?;
     }
-    // The builder's name is none that a host may have.
+    // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
     let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::path_for_others(&own));
@@ -70,7 +71,7 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
         ("LOGNAME", "root"),
         ("SHELL", user_names::SHELL),
         ("LANG", "C.UTF-8"),
-        // GitHub's runner refuses root without it.
+        // GitHub's runner refuses to run as root without this.
         ("RUNNER_ALLOW_RUNASROOT", "1"),
         ("REMUDA_WORKER", worker),
     ]
@@ -95,13 +96,14 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     })
 }
 
-/// Begins to make the root of a free worker's next lease, after the cleaning run with this token.
+/// Starts creating the root for a free worker's next lease, after the cleaning run with the token `run`.
 pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, folders: Vec<PathBuf>) -> io::Result<()> {
     let further = folders.into_iter().filter(|folder| folder.is_dir()).collect();
     begin(&roots.lease(run), &RootSpec { further, ..spec(roots, current)? }).map(drop)
 }
 
-/// Gives a lease its root, which need not be ready yet. To be repeated after any failure or crash, until its first command.
+/// Assigns a root to a lease, although the root may not be ready yet. Safe to retry after a failure or crash, until the
+/// lease's first command starts.
 pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, folders: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
     let roots = lease.roots();
     let spec = RootSpec { further: supervisor::give_folders(roots, folders, Some(spec.ids))?, ..spec };
@@ -121,7 +123,7 @@ pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, folders: &[PathBuf], has_
     Ok(RootPlace { folder, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
-/// Starts the maker of a root, and gives the root's folder.
+/// Starts the helper process that creates a root, and returns the root's directory.
 pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
     let (folder, group) = (folder_of(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
@@ -129,7 +131,7 @@ pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> 
     record::write_unsynced(&folder.join(SPEC), spec)?;
     let lock = record::private(&folder.join(LOCK))?;
     lock.lock()?;
-    // Here, so that a maker that comes late finds it removed by cleaning, and ends.
+    // Create the cgroup here, so that a helper that starts after cleaning has removed it exits.
     group.child(ROOT).create()?;
     failpoint::hit("agent.root.before_maker");
     let task = HelperTask::MakeRoot { folder: folder.clone(), group: group.path().to_owned() };
@@ -139,13 +141,13 @@ pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> 
     Ok(folder)
 }
 
-/// Whether the maker of the root in this folder is at work.
+/// Returns `true` if the root in this directory is still being created.
 pub(super) fn is_being_made(folder: &Path) -> bool {
     let is_held = File::open(folder.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_err());
     is_held && Made::read(folder).is_none()
 }
 
-/// Whether the root in this folder lives; an error says why not.
+/// Checks that the root in this directory is alive. The error says why it is not.
 pub(super) fn outcome(folder: &Path) -> io::Result<()> {
     match Made::read(folder) {
         Some(Made::Failed(why)) => Err(io::Error::other(why)),
@@ -154,13 +156,14 @@ pub(super) fn outcome(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether a root of this worker could not be made since it was cleaned last.
+/// Returns `true` if creating a root for this worker has failed since it was last cleaned.
 pub(crate) fn has_failed(roots: &Roots) -> bool {
     let failed = |token: &u64| matches!(Made::read(&folder_of(&roots.lease(*token))), Some(Made::Failed(_)));
     roots.epochs().unwrap_or_default().iter().any(failed)
 }
 
-/// Ends and removes the roots of a worker that has no job: it is retired, or its agent stops.
+/// Kills and removes the unused roots of a worker that is being retired or whose agent is stopping. Does nothing if it
+/// has a job.
 pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
     let tokens: Vec<LeasePaths> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
     for token in &tokens {
@@ -170,13 +173,13 @@ pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
     }
     for token in tokens.iter().filter(|token| folder_of(token).exists()) {
         discard(token)?;
-        // Only what is empty: it may be a lease's, whose first command is on its way.
+        // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.
         let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
     }
     Ok(())
 }
 
-/// Kills all of a root that no job has, and sets its folder aside.
+/// Kills the processes of an unused root and sets its directory aside for deletion.
 fn discard(token: &LeasePaths) -> io::Result<()> {
     const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
     if let Some(group) = token.group() {

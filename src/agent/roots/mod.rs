@@ -1,11 +1,11 @@
-//! Fresh roots on this host: the templates of pools, and the roots that are made from them for workers.
+//! Manages this host's fresh roots: each pool's template, and the roots created from it for workers.
 //!
 //! ```text
-//!   `keeper`, a task for each pool:   `source`, `snapshot` ──> `builder`: prepare, trial ──> `store`: the pool's current template
-//!   `lease`:                          current template ──> a root for a free worker, or for a lease that has none
+//!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template
+//!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
 //! ```
 //!
-//! Never here: how a root is mounted and entered, see `sandbox::root`; how it is removed, which is ordinary cleaning.
+//! `sandbox::root` mounts and enters a root, and ordinary cleaning removes it.
 
 mod builder;
 mod keeper;
