@@ -191,7 +191,7 @@ impl Templates {
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
         let stored = || Current::load(&builder::roots_of(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
-            let why = status.failure.unwrap_or_else(|| "it is being made; try again".to_owned());
+            let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no root for the pool yet: {why}"))
         })
     }
@@ -226,11 +226,11 @@ impl Templates {
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
             Ok(()) => None,
-            Err(StepError::TimedOut) => Some("making it takes longer than root.timeout".to_owned()),
+            Err(StepError::TimedOut) => Some("building the template took longer than root.timeout".to_owned()),
             Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
         };
         if let Some(failure) = &failure {
-            tracing::warn!(pool, failure, "cannot make the pool's fresh root");
+            tracing::warn!(pool, failure, "cannot build the pool's fresh root");
         }
         status.send_modify(|status| (status.is_making, status.failure) = (false, failure));
     }

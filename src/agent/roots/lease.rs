@@ -152,7 +152,7 @@ pub(super) fn outcome(folder: &Path) -> io::Result<()> {
     match Made::read(folder) {
         Some(Made::Failed(why)) => Err(io::Error::other(why)),
         Some(made) if made.living().is_some() => Ok(()),
-        Some(_) | None => Err(io::Error::other("the process that was to make a root was killed")),
+        Some(_) | None => Err(io::Error::other("the process that was creating the fresh root was killed")),
     }
 }
 
@@ -188,7 +188,7 @@ fn discard(token: &LeasePaths) -> io::Result<()> {
             while part.populated()? || part.remove().is_err() {
                 part.kill(true)?;
                 if began.elapsed() > PATIENCE {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "a root that no job has had does not end"));
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out killing an unused fresh root"));
                 }
                 std::thread::sleep(PATIENCE / 5000);
             }
