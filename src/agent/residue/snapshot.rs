@@ -198,7 +198,7 @@ impl HostSnapshot {
         }
         if wanted.everything {
             for path in &wanted.guarded {
-                around.guarded.insert(mounts::shown(path), guarded::look(path)?);
+                around.guarded.insert(mounts::shown(path), guarded::summarize(path)?);
             }
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
             if wanted.growth.is_bounded() && !aside::has_pending_deletions(roots.host())? {

@@ -45,6 +45,7 @@ const AT_JOBS: [&str; 5] =
 
 /// The number of trailing digits in an at job's name that encode its due time.
 const TIME: usize = 8;
+/// The length of an at job's file name.
 const NAME: usize = 14;
 
 /// Lists the host's crontabs and at jobs.

@@ -39,11 +39,13 @@ mod limits {
     pub(super) const LOOK: Duration = Duration::from_millis(40);
     /// The grace period for daemons started by `prepare` to flush their files and exit.
     pub(super) const GRACE: Duration = Duration::from_secs(10);
+    /// The timeout for killing all of the builder's processes.
     pub(super) const ENDING: Duration = Duration::from_secs(30);
     /// The timeout for testing a root, including the two minutes allowed for `start`.
     pub(super) const TRIAL: Duration = Duration::from_secs(180);
     /// The number of bytes of `prepare`'s final output to include in a failure message.
     pub(super) const LAST_WORDS: usize = 300;
+    /// The maximum size of the log of `prepare`'s output.
     pub(super) const LOG: u64 = 16 << 20;
 }
 
