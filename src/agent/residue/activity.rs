@@ -23,8 +23,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::ended::EndedTime;
-use super::units::{Kind, Unit, UnitFolders, unit_of};
+use super::ended::ExitedCpuTime;
+use super::units::{Kind, Unit, UnitPaths, unit_of};
 use super::{daemons, unit_files};
 use crate::host::Roots;
 use crate::os::process::Pid;
@@ -40,7 +40,7 @@ const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-
 struct CpuTimes {
     boot_id: String,
     used: BTreeMap<String, Option<u64>>,
-    ended: EndedTime,
+    ended: ExitedCpuTime,
     /// The time of the measurement.
     at: SystemTime,
 }
@@ -49,7 +49,7 @@ struct CpuTimes {
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     units: BTreeMap<String, Unit>,
-    ended: EndedTime,
+    ended: ExitedCpuTime,
     before: Option<CpuTimes>,
 }
 
@@ -85,7 +85,7 @@ impl Activity {
     }
 
     fn now() -> io::Result<Self> {
-        let Some(directories) = UnitFolders::of_host()? else { return Ok(Self::default()) };
+        let Some(directories) = UnitPaths::of_host()? else { return Ok(Self::default()) };
         Ok(Self { units: directories.units()?, ended: directories.ended(), before: None })
     }
 
@@ -93,7 +93,7 @@ impl Activity {
     /// job.
     pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
         let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Ordered => true,
+            Kind::Requested => true,
             Kind::Service => self.was_installed_during_job(Path::new("/"), name),
             Kind::Session => false,
         };
@@ -111,7 +111,7 @@ impl Activity {
         let is_suspect = |(name, unit): &(&String, &Unit)| match unit.kind {
             Kind::Session => self.was_active(name, unit),
             Kind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
-            Kind::Ordered => false,
+            Kind::Requested => false,
         };
         self.units.iter().filter(is_suspect).map(|(name, _)| name.clone()).collect()
     }
@@ -164,13 +164,13 @@ impl Activity {
         name.starts_with("system.slice/")
             && !acts_only_on_request(name)
             && self.started_during_job(name)
-            && unit_files::is_brought_since(root, service, before.at)
+            && unit_files::is_installed_since(root, service, before.at)
     }
 
     /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
     fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
-        acts_only_on_request(name) || daemons::only_obeys(root, name, requested, before.at) || self.was_installed_during_job(root, name)
+        acts_only_on_request(name) || daemons::started_on_request(root, name, requested, before.at) || self.was_installed_during_job(root, name)
     }
 }
 
@@ -188,28 +188,28 @@ fn path(roots: &Roots) -> PathBuf {
 impl Activity {
     /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
     /// is set.
-    pub(super) fn in_a_test(ended: bool) -> Self {
+    pub(super) fn for_test(ended: bool) -> Self {
         let before = CpuTimes {
             boot_id: String::new(),
             used: BTreeMap::new(),
-            ended: EndedTime::default(),
+            ended: ExitedCpuTime::default(),
             at: SystemTime::now(),
         };
-        let ended = if ended { EndedTime::in_a_test(1) } else { EndedTime::default() };
+        let ended = if ended { ExitedCpuTime::for_test(1) } else { ExitedCpuTime::default() };
         Self { units: BTreeMap::new(), ended, before: Some(before) }
     }
 
     /// Returns the activity of an otherwise idle host with one new, active login session.
     pub(super) fn with_session_for_test(name: &str) -> Self {
         let session = Unit { kind: Kind::Session, used: Some(1) };
-        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::in_a_test(false) }
+        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test(false) }
     }
 
     /// Returns the activity of a host that is updating its packages and running this service and this container.
     pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
-        let units = [(service, Kind::Service), (container, Kind::Ordered)];
+        let units = [(service, Kind::Service), (container, Kind::Requested)];
         let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
-        let idle = Self::in_a_test(false);
+        let idle = Self::for_test(false);
         // List the service as already running, because a newly started one could have started the container.
         let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
         let before = idle.before.map(|before| CpuTimes { used: used.into(), ..before });
@@ -235,8 +235,8 @@ mod tests {
     fn activity(now: &[(&str, Kind, u64)], before: &[(&str, u64)]) -> Activity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
-        let before = CpuTimes { boot_id: String::new(), used, ended: EndedTime::default(), at };
-        Activity { units: units(now), before: Some(before), ended: EndedTime::default() }
+        let before = CpuTimes { boot_id: String::new(), used, ended: ExitedCpuTime::default(), at };
+        Activity { units: units(now), before: Some(before), ended: ExitedCpuTime::default() }
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
             ("backup.service", Kind::Service, 7),
             ("session-1.scope", Kind::Session, 9),
             ("session-2.scope", Kind::Session, 9),
-            ("docker/1", Kind::Ordered, 1),
+            ("docker/1", Kind::Requested, 1),
         ];
         let activity = activity(&now, &[("ssh.service", 5), ("session-1.scope", 9), ("session-2.scope", 8)]);
         assert_eq!(activity.possible_starters("docker/1"), ["backup.service", "session-2.scope"]);
@@ -273,7 +273,7 @@ mod tests {
             ("system.slice/docker.service", Kind::Service, 5),
             ("system.slice/containerd.service", Kind::Service, 5),
             ("system.slice/systemd-machined.service", Kind::Service, 5),
-            (&container[..], Kind::Ordered, 5),
+            (&container[..], Kind::Requested, 5),
         ];
         let begun = activity(&now, &[]);
         let docker = "usr/lib/systemd/system/docker.service";

@@ -68,7 +68,7 @@ fn attribute_with(
     activity: impl FnOnce() -> Activity,
     has_programs: impl FnOnce(&Activity) -> bool,
 ) -> io::Result<Attribution> {
-    let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_anothers);
+    let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_external);
     if doubtful.is_empty() {
         return Ok(Attribution { residue, ..Attribution::default() });
     }
@@ -94,7 +94,7 @@ fn attribute_with(
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
     let left =
-        residue.iter().chain(&unattributed).any(|left| left.may_be_anothers() && left.subject != snapshot::USERS);
+        residue.iter().chain(&unattributed).any(|left| left.may_be_external() && left.subject != snapshot::USERS);
     let shared = left && !roots.host().others(roots.worker())?.is_empty();
     Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
@@ -108,13 +108,13 @@ struct BusyWorker {
 
 impl BusyWorker {
     fn may_have_made(&self, difference: &Difference) -> bool {
-        let can = !difference.is_unit() || daemons::may_order(&self.roots, &difference.thing);
+        let can = !difference.is_unit() || daemons::could_have_started(&self.roots, &difference.thing);
         can && !self.before.as_ref().is_some_and(|before| before.has(difference))
     }
 }
 
 fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
-    let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::may_ask);
+    let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::can_use_daemon);
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
@@ -222,7 +222,7 @@ mod tests {
 
     /// Attributes one change on a host with the given activity and no other running programs.
     fn attribute_one(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
-        attribute_with(roots, vec![found], baseline::known_around, || activity, |_| false).unwrap()
+        attribute_with(roots, vec![found], baseline::stored_host_snapshot, || activity, |_| false).unwrap()
     }
 
     #[test]
@@ -230,13 +230,13 @@ mod tests {
         let bench = Bench::plain(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
         let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS, ordered), activity);
-        assert_eq!(attribute_one(Activity::in_a_test(false)).residue.len(), 1);
+        assert_eq!(attribute_one(Activity::for_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
         let found = attribute_one(Activity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
         crate::supervisor::lease_with_folders_in_a_test(&other.lease(7), &[]);
-        let found = attribute_one(Activity::in_a_test(false));
+        let found = attribute_one(Activity::for_test(false));
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }
 
@@ -260,12 +260,12 @@ mod tests {
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = Bench::plain(&["cgroup"]);
         let left = || difference(snapshot::TEMPORARY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
-        assert_eq!(attribute_one(&bench.roots, left(), Activity::in_a_test(false)).residue, [left()], "nobody else was there");
-        let found = attribute_one(&bench.roots, left(), Activity::in_a_test(true));
+        assert_eq!(attribute_one(&bench.roots, left(), Activity::for_test(false)).residue, [left()], "nobody else was there");
+        let found = attribute_one(&bench.roots, left(), Activity::for_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
         for subject in [snapshot::MEMORY, snapshot::UNIT_FILES] {
-            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), Activity::in_a_test(true));
+            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), Activity::for_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
         }
     }

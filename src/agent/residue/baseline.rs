@@ -40,9 +40,9 @@ use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 mod limits {
     /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
     /// is only partly compared.
-    pub(super) const NAMES: usize = 10_000;
+    pub(super) const MAX_NAMES: usize = 10_000;
     /// The maximum number of residue examples to report.
-    pub(super) const EXAMPLES: usize = 6;
+    pub(super) const MAX_EXAMPLES: usize = 6;
 }
 
 /// A snapshot of a worker's processes, mounts and files.
@@ -83,7 +83,7 @@ pub struct PlanCoverage {
     mounts: bool,
     files: bool,
     temporaries: bool,
-    further: bool,
+    extra: bool,
 }
 
 impl PlanCoverage {
@@ -96,54 +96,54 @@ impl PlanCoverage {
             mounts: has(Kind::Mounts),
             files: has(Kind::Files) || has(Kind::Reset),
             temporaries: has(Kind::Temp) || has(Kind::Reset),
-            further: (has(Kind::Temp) || has(Kind::Reset)) && !has(Kind::Hook),
+            extra: (has(Kind::Temp) || has(Kind::Reset)) && !has(Kind::Hook),
         }
     }
 
     /// Returns `true` if the plan cleans everything, so that whatever remains can become the new baseline.
-    fn is_whole(self) -> bool {
+    fn is_complete(self) -> bool {
         self.processes && self.mounts && self.files && self.temporaries
     }
 }
 
 /// The subdirectories of a worker's directory whose entries are compared. The empty name is the worker's directory
 /// itself.
-const PARTS: [&str; 4] = ["", "leases", "aside", "tmp"];
+const COMPARED_DIRECTORIES: [&str; 4] = ["", "leases", "aside", "tmp"];
 
 /// The worker's own directories whose metadata is recorded and restored. The empty name is the worker's directory
 /// itself.
-const OWN: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
+const OWN_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
     /// Takes a snapshot of the worker, covering leases and cleaning runs up to the token `run`.
-    pub fn take(roots: &Roots, run: u64, folders: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
+    pub fn take(roots: &Roots, run: u64, directories: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
         let scope = Scope { roots: roots.clone(), tokens: 0..=run };
         // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
         // own search.
         let found = if coverage.processes { scope.anyone_again() } else { scope.everyone() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
-        let mut mounted = mounts::at_or_below(folders)?;
+        let mut mounted = mounts::at_or_below(directories)?;
         mounted.extend(mounts::below(&[roots.folder()])?);
         let mut listed = BTreeMap::new();
-        for part in PARTS {
+        for part in COMPARED_DIRECTORIES {
             listed.insert(part.to_owned(), names(&roots.folder().join(part))?);
         }
         // Ignore entries that are awaiting deletion, since no job can reach them.
-        if let (Some(names), Ok(folder)) = (listed.get_mut("aside"), File::open(roots.aside())) {
+        if let (Some(names), Ok(directory)) = (listed.get_mut("aside"), File::open(roots.aside())) {
             names.retain(|name: &String| {
                 let name = CString::new(name.as_str());
-                !name.is_ok_and(|name| aside::is_closed(roots.host(), folder.as_fd(), &name))
+                !name.is_ok_and(|name| aside::is_closed(roots.host(), directory.as_fd(), &name))
             });
         }
-        for folder in folders {
-            listed.insert(mounts::shown(folder), names(folder)?);
+        for directory in directories {
+            listed.insert(mounts::shown(directory), names(directory)?);
         }
-        let covered = folders.iter().map(|folder| mounts::shown(folder)).collect();
+        let covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
         Ok(Self {
             processes: processes.collect(),
             mounted: mounts::stacks(&mounted),
             covered,
-            tops: look_at_tops(roots, folders)?,
+            tops: read_directory_attributes(roots, directories)?,
             folders: listed,
             around: None,
         })
@@ -166,22 +166,22 @@ impl Baseline {
             // Only directories whose metadata was recorded earlier are compared.
             let changed =
                 before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.is_still(was)));
-            let there = |name: &String| self.covered.contains(name) || OWN.contains(&name.as_str());
-            residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| there(name)));
+            let is_inspected = |name: &String| self.covered.contains(name) || OWN_DIRECTORIES.contains(&name.as_str());
+            residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }
         let none = BTreeSet::new();
-        for (folder, names) in &self.folders {
-            let counts = match folder.as_str() {
+        for (directory, names) in &self.folders {
+            let is_covered = match directory.as_str() {
                 "" | "leases" | "aside" => coverage.files,
                 "tmp" => coverage.temporaries,
-                _ => coverage.further,
+                _ => coverage.extra,
             };
-            if counts {
-                let listed = before.folders.get(folder).unwrap_or(&none);
+            if is_covered {
+                let listed = before.folders.get(directory).unwrap_or(&none);
                 // A directory that contains an operator's mount cannot be removed.
-                let leads =
-                    |name: &String| before.mounted.keys().any(|point| leads_to(&Path::new(folder).join(name), point));
-                residue.add(folder, names.difference(listed).filter(|name| !leads(name)));
+                let has_operator_mount =
+                    |name: &String| before.mounted.keys().any(|point| contains_mount_point(&Path::new(directory).join(name), point));
+                residue.add(directory, names.difference(listed).filter(|name| !leads(name)));
             }
         }
         residue
@@ -192,14 +192,14 @@ impl Residue {
     fn add<'a>(&mut self, what: &str, found: impl Iterator<Item = &'a String>) {
         for name in found {
             self.count += 1;
-            if self.examples.len() < limits::EXAMPLES {
+            if self.examples.len() < limits::MAX_EXAMPLES {
                 self.examples.push(format!("{what} {name}"));
             }
         }
     }
 }
 
-fn leads_to(path: &Path, point: &str) -> bool {
+fn contains_mount_point(path: &Path, point: &str) -> bool {
     Path::new(point).starts_with(path)
 }
 
@@ -207,15 +207,15 @@ fn leads_to(path: &Path, point: &str) -> bool {
 ///
 /// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
 /// the host, and records the metadata of the directories that cleaning keeps.
-pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn before_a_job(roots: &Roots, directories: &[PathBuf]) -> io::Result<()> {
     let file = roots.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
     let mut now = before.clone().unwrap_or_else(pristine);
-    now.mounted = mounts::stacks(&mounts::at_or_below(folders)?);
-    now.covered = folders.iter().map(|folder| mounts::shown(folder)).collect();
-    now.tops = look_at_tops(roots, folders)?;
+    now.mounted = mounts::stacks(&mounts::at_or_below(directories)?);
+    now.covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
+    now.tops = read_directory_attributes(roots, directories)?;
     oom::pass_over(roots)?;
-    if daemons::may_ask(roots) {
+    if daemons::can_use_daemon(roots) {
         let around = HostSnapshot::look(roots, &SnapshotScope::subjects(), Reach::of_jobs(roots))?;
         now.around.get_or_insert_default().renew(around);
         activity::note(roots)?;
@@ -228,12 +228,12 @@ pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()>
 }
 
 /// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
-fn look_at_tops(roots: &Roots, folders: &[PathBuf]) -> io::Result<AttributesByFolder> {
-    let own = OWN.iter().map(|part| ((*part).to_owned(), own_folder(roots, part)));
-    let further = folders.iter().map(|folder| (mounts::shown(folder), folder.clone()));
+fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByFolder> {
+    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+    let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
     let mut found = AttributesByFolder::new();
-    for (name, folder) in own.chain(further) {
-        found.extend(attributes::look(&folder)?.map(|top| (name, top)));
+    for (name, directory) in own.chain(extra) {
+        found.extend(attributes::look(&directory)?.map(|top| (name, top)));
     }
     Ok(found)
 }
@@ -242,25 +242,25 @@ fn look_at_tops(roots: &Roots, folders: &[PathBuf]) -> io::Result<AttributesByFo
 /// Directories without a record are skipped.
 pub(crate) fn noted_tops(
     roots: &Roots,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
 ) -> io::Result<Vec<(PathBuf, attributes::FolderAttributes)>> {
-    let noted = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
-    let own = OWN.iter().map(|part| ((*part).to_owned(), own_folder(roots, part)));
-    let further = folders.iter().map(|folder| (mounts::shown(folder), folder.clone()));
-    Ok(own.chain(further).filter_map(|(name, folder)| Some((folder, noted.get(&name)?.clone()))).collect())
+    let recorded = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
+    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+    let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
+    Ok(own.chain(extra).filter_map(|(name, directory)| Some((directory, recorded.get(&name)?.clone()))).collect())
 }
 
-fn own_folder(roots: &Roots, part: &str) -> PathBuf {
+fn own_directory(roots: &Roots, part: &str) -> PathBuf {
     if part.is_empty() { roots.folder() } else { roots.folder().join(part) }
 }
 
 /// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
 /// last job, plus all mounts in directories that no job of this worker has been given yet.
-pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Stacks> {
+pub(crate) fn given_mounts(roots: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
     let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine);
     let mut given = before.mounted;
     let unknown: Vec<PathBuf> =
-        folders.iter().filter(|folder| !before.covered.contains(&mounts::shown(folder))).cloned().collect();
+        directories.iter().filter(|directory| !before.covered.contains(&mounts::shown(directory))).cloned().collect();
     for (point, count) in mounts::stacks(&mounts::at_or_below(&unknown)?) {
         given.entry(point).or_insert(count);
     }
@@ -271,13 +271,13 @@ pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Sta
 
 /// Returns the host's snapshot from before the worker's job or from when it was last clean, or `None` if none was
 /// taken.
-pub(crate) fn known_around(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
+pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
     Ok(record::read::<Baseline>(&roots.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
 /// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
-pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
-    let (before, own_user) = (known_around(roots)?, roots.uid().is_some());
+pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
+    let (before, own_user) = (stored_host_snapshot(roots)?, roots.uid().is_some());
     let now = HostSnapshot::look(roots, wanted, Reach::since_clean(roots)?)?;
     let mut differences = now.beyond(before.as_ref(), own_user, wanted);
     if !activity::is_noted(roots)? {
@@ -287,7 +287,7 @@ pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::R
     // Anything owned by the worker's dedicated user belongs to the worker.
     let (sure, doubtful): (Vec<_>, Vec<_>) =
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
-    let mut found = attribution::attribute(roots, doubtful, known_around)?;
+    let mut found = attribution::attribute(roots, doubtful, stored_host_snapshot)?;
     found.residue.extend(sure);
     Ok((found, now))
 }
@@ -297,11 +297,11 @@ pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::R
 pub(crate) fn lasting_differences<E: From<io::Error>>(
     roots: &Roots,
     wanted: &SnapshotScope,
-    mut again: impl FnMut() -> Result<bool, E>,
+    mut should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<(Attribution, HostSnapshot), E> {
     loop {
-        let (found, now) = differences_around(roots, wanted)?;
-        if found.residue.is_empty() || !again()? {
+        let (found, now) = host_differences(roots, wanted)?;
+        if found.residue.is_empty() || !should_retry()? {
             reported::note(roots, &found.residue)?;
             return Ok((found, now));
         }
@@ -328,18 +328,18 @@ pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
 pub(crate) fn compare_and_accept<E: From<io::Error>>(
     roots: &Roots,
     run: u64,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
     (coverage, wanted): (PlanCoverage, &SnapshotScope),
-    again: impl FnMut() -> Result<bool, E>,
+    should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<Residue, E> {
     let file = roots.folder().join("baseline.json");
     let stored = record::read::<Baseline>(&file)?;
     let mut before = stored.clone().unwrap_or_else(pristine);
-    before.mounted = given_mounts(roots, folders)?;
-    before.folders.entry(String::new()).or_default().extend(MADE.map(str::to_owned));
-    let mut now = Baseline::take(roots, run, folders, coverage)?;
+    before.mounted = given_mounts(roots, directories)?;
+    before.folders.entry(String::new()).or_default().extend(AGENT_ENTRIES.map(str::to_owned));
+    let mut now = Baseline::take(roots, run, directories, coverage)?;
     let mut residue = now.beyond(&before, coverage);
-    let around = if wanted.is_nothing() { None } else { Some(lasting_differences(roots, wanted, again)?) };
+    let around = if wanted.is_empty() { None } else { Some(lasting_differences(roots, wanted, should_retry)?) };
     if let Some((found, _)) = &around {
         residue.shared = found.shared;
         for difference in &found.residue {
@@ -348,12 +348,12 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
     }
     now.around = around.map(|(_, now)| now);
     if let Some(around) = &mut now.around {
-        around.keep_room(before.around.as_ref());
+        around.inherit_disk_usage(before.around.as_ref());
     }
-    if !coverage.is_whole() {
+    if !coverage.is_complete() {
         now = Baseline { around: now.around, ..stored.clone().unwrap_or_else(pristine) };
     }
-    if residue.count == 0 && (coverage.is_whole() || now.around.is_some()) && stored.as_ref() != Some(&now) {
+    if residue.count == 0 && (coverage.is_complete() || now.around.is_some()) && stored.as_ref() != Some(&now) {
         record::write(&file, &now)?;
     }
     if residue.count == 0 && wanted.everything {
@@ -363,23 +363,23 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
 }
 
 /// The entries that the agent itself creates in a worker's directory.
-const MADE: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
+const AGENT_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
 /// Returns the baseline of a worker that contains only what the agent created.
 fn pristine() -> Baseline {
     Baseline {
-        folders: BTreeMap::from([(String::new(), BTreeSet::from(MADE.map(str::to_owned)))]),
+        folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_ENTRIES.map(str::to_owned)))]),
         ..Baseline::default()
     }
 }
 
-fn names(folder: &Path) -> io::Result<BTreeSet<String>> {
-    let entries = match std::fs::read_dir(folder) {
+fn names(directory: &Path) -> io::Result<BTreeSet<String>> {
+    let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
     };
-    let names = entries.take(limits::NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
+    let names = entries.take(limits::MAX_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
     names.collect()
 }
 

@@ -30,7 +30,7 @@ struct Daemon {
     /// The sockets on which the daemon accepts requests.
     sockets: &'static [&'static str],
     /// The group that may use the daemon, if it lets everyone connect and authorizes them afterwards.
-    members: Option<&'static str>,
+    authorized_group: Option<&'static str>,
     /// The directories that have an entry for each of the daemon's containers, named by container ID.
     containers: &'static [&'static str],
 }
@@ -38,28 +38,28 @@ struct Daemon {
 const DOCKER: Daemon = Daemon {
     services: &["docker.service", "containerd.service", "snap.docker.dockerd.service"],
     sockets: &["run/docker.sock", "run/containerd/containerd.sock"],
-    members: None,
+    authorized_group: None,
     containers: &["var/lib/docker/containers", "var/snap/docker/common/var-lib-docker/containers"],
 };
 const PODMAN: Daemon = Daemon {
     services: &["podman.service"],
     sockets: &["run/podman/podman.sock"],
-    members: None,
+    authorized_group: None,
     containers: &["var/lib/containers/storage/overlay-containers"],
 };
 const INCUS: Daemon = Daemon {
     services: &["incus.service", "lxd.service", "snap.lxd.daemon.service"],
     sockets: &["var/lib/incus/unix.socket", "var/lib/lxd/unix.socket", "var/snap/lxd/common/lxd/unix.socket"],
-    members: None,
+    authorized_group: None,
     containers: &["var/lib/incus/containers", "var/lib/lxd/containers", "var/snap/lxd/common/lxd/containers"],
 };
 const LIBVIRT: Daemon = Daemon {
     services: &["libvirtd.service", "virtqemud.service", "virtlxcd.service"],
     sockets: &["run/libvirt/libvirt-sock", "run/libvirt/virtqemud-sock", "run/libvirt/virtlxcd-sock"],
-    members: Some("libvirt"),
+    authorized_group: Some("libvirt"),
     containers: &[],
 };
-const ALL: [&Daemon; 4] = [&DOCKER, &PODMAN, &INCUS, &LIBVIRT];
+const DAEMONS: [&Daemon; 4] = [&DOCKER, &PODMAN, &INCUS, &LIBVIRT];
 
 /// A dedicated job user and its supplementary groups. Its primary group has the same number as its uid.
 struct JobUser {
@@ -69,36 +69,36 @@ struct JobUser {
 
 /// Returns `true` if a worker's jobs can ask a daemon to start something. Jobs that run as the agent's user always can,
 /// if only through cron.
-pub(super) fn may_ask(roots: &Roots) -> bool {
-    job_user(roots).is_none_or(|user| ALL.iter().any(|daemon| user.may_ask(daemon, Path::new("/"))))
+pub(super) fn can_use_daemon(roots: &Roots) -> bool {
+    job_user(roots).is_none_or(|user| DAEMONS.iter().any(|daemon| user.can_use_daemon(daemon, Path::new("/"))))
 }
 
 /// Returns `true` if a worker's jobs could have started this unit. Root can start any unit. Other users can start units
 /// in their own service manager, or through a daemon that they have access to.
-pub(super) fn may_order(roots: &Roots, unit: &str) -> bool {
+pub(super) fn could_have_started(roots: &Roots, unit: &str) -> bool {
     let (host, daemon) = (Path::new("/"), daemon_of(unit));
     match job_user(roots) {
-        Some(user) => daemon.is_some_and(|daemon| user.may_ask(daemon, host)),
+        Some(user) => daemon.is_some_and(|daemon| user.can_use_daemon(daemon, host)),
         None => {
             let groups =
                 || rustix::process::getgroups().unwrap_or_default().iter().map(|group| group.as_raw()).collect();
             let writes = |socket: &Path| rustix::fs::access(socket, Access::WRITE_OK).is_ok();
             rustix::process::geteuid().is_root()
                 || unit.starts_with("user.slice/")
-                || daemon.is_some_and(|daemon| daemon.serves(host, groups, writes))
+                || daemon.is_some_and(|daemon| daemon.accepts_requests(host, groups, writes))
         }
     }
 }
 
 /// Returns `true` if this service only started the container on request, which we infer from the container being
 /// created after `since`. The service may have restarted an older container on its own.
-pub(super) fn only_obeys(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
-    let Some(daemon) = daemon_of(container).filter(|daemon| daemon.services.contains(&last(service))) else {
+pub(super) fn started_on_request(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
+    let Some(daemon) = daemon_of(container).filter(|daemon| daemon.services.contains(&last_component(service))) else {
         return false;
     };
-    let id = units::container_id(last(container));
-    let made = |folder: &&str| fs::symlink_metadata(root.join(folder).join(id?)).ok()?.created().ok();
-    daemon.containers.iter().find_map(made).is_some_and(|made| made >= since)
+    let id = units::container_id(last_component(container));
+    let created = |directory: &&str| fs::symlink_metadata(root.join(directory).join(id?)).ok()?.created().ok();
+    daemon.containers.iter().find_map(created).is_some_and(|created| created >= since)
 }
 
 fn job_user(roots: &Roots) -> Option<JobUser> {
@@ -107,7 +107,7 @@ fn job_user(roots: &Roots) -> Option<JobUser> {
 
 /// Returns the daemon that starts units with this kind of name.
 fn daemon_of(unit: &str) -> Option<&'static Daemon> {
-    let name = last(unit);
+    let name = last_component(unit);
     match () {
         () if name.starts_with("libpod") => Some(&PODMAN),
         () if name.starts_with("lxc.payload") => Some(&INCUS),
@@ -116,18 +116,18 @@ fn daemon_of(unit: &str) -> Option<&'static Daemon> {
     }
 }
 
-fn last(unit: &str) -> &str {
+fn last_component(unit: &str) -> &str {
     unit.rsplit('/').next().unwrap_or(unit)
 }
 
 impl Daemon {
     /// Returns `true` if the daemon accepts requests from a user with these groups and this access to sockets.
-    fn serves(&self, root: &Path, groups: impl Fn() -> Vec<u32>, may_write: impl Fn(&Path) -> bool) -> bool {
+    fn accepts_requests(&self, root: &Path, groups: impl Fn() -> Vec<u32>, may_write: impl Fn(&Path) -> bool) -> bool {
         let mut sockets = self.sockets.iter().map(|socket| root.join(socket));
-        match self.members {
-            Some(members) => {
+        match self.authorized_group {
+            Some(authorized_group) => {
                 sockets.any(|socket| socket.exists())
-                    && number_of(root, members).is_some_and(|number| groups().contains(&number))
+                    && group_id(root, authorized_group).is_some_and(|number| groups().contains(&number))
             }
             None => sockets.any(|socket| may_write(&socket)),
         }
@@ -135,30 +135,30 @@ impl Daemon {
 }
 
 impl JobUser {
-    fn may_ask(&self, daemon: &Daemon, root: &Path) -> bool {
-        daemon.serves(root, || self.groups.clone(), |socket| self.may_write(root, socket))
+    fn can_use_daemon(&self, daemon: &Daemon, root: &Path) -> bool {
+        daemon.accepts_requests(root, || self.groups.clone(), |socket| self.may_write(root, socket))
     }
 
     /// Returns `true` if the permissions of a socket and its parent directories let this user write to it.
     fn may_write(&self, root: &Path, socket: &Path) -> bool {
-        let mut way = socket.ancestors().skip(1).take_while(|folder| folder.starts_with(root));
-        self.has_right(socket, 0o2) && way.all(|folder| self.has_right(folder, 0o1))
+        let mut parents = socket.ancestors().skip(1).take_while(|directory| directory.starts_with(root));
+        self.has_permission(socket, 0o2) && parents.all(|directory| self.has_permission(directory, 0o1))
     }
 
-    fn has_right(&self, path: &Path, right: u32) -> bool {
+    fn has_permission(&self, path: &Path, permission: u32) -> bool {
         let Ok(found) = fs::metadata(path) else { return false };
         let is_own_group = found.gid() == self.uid || self.groups.contains(&found.gid());
-        let rights = match () {
+        let permissions = match () {
             () if found.uid() == self.uid => found.mode() >> 6,
             () if is_own_group => found.mode() >> 3,
             () => found.mode(),
         };
-        rights & right != 0
+        permissions & permission != 0
     }
 }
 
 /// Looks up a group's ID in the host's `/etc/group`.
-fn number_of(root: &Path, group: &str) -> Option<u32> {
+fn group_id(root: &Path, group: &str) -> Option<u32> {
     let table = fs::read_to_string(root.join("etc/group")).ok()?;
     let mut line = table.lines().map(|line| line.split(':')).find(|line| line.clone().next() == Some(group))?;
     line.nth(2)?.parse().ok()
@@ -176,12 +176,12 @@ mod tests {
 
     #[test]
     fn only_members_of_a_daemons_group_are_suspected_of_its_containers() {
-        let place = tempfile::tempdir().unwrap();
-        let root = place.path();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = temp_dir.path();
         for (file, mode) in [("run/docker.sock", 0o660), ("run/libvirt/libvirt-sock", 0o666), ("etc/group", 0o644)] {
-            let folder = root.join(file).parent().unwrap().to_owned();
-            fs::create_dir_all(&folder).unwrap();
-            fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).unwrap();
+            let directory = root.join(file).parent().unwrap().to_owned();
+            fs::create_dir_all(&directory).unwrap();
+            fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
             fs::write(root.join(file), "root:x:0:\nlibvirt:x:4712:joe\n").unwrap();
             fs::set_permissions(root.join(file), fs::Permissions::from_mode(mode)).unwrap();
         }
@@ -189,19 +189,19 @@ mod tests {
         if std::os::unix::fs::chown(root.join("run/docker.sock"), Some(0), Some(4711)).is_err() {
             return skip("no right to give a file away");
         }
-        let asks = |groups: &[u32]| {
+        let access = |groups: &[u32]| {
             let user = JobUser { uid: 70_001, groups: groups.to_vec() };
-            ALL.map(|daemon| user.may_ask(daemon, root))
+            DAEMONS.map(|daemon| user.can_use_daemon(daemon, root))
         };
-        assert_eq!(asks(&[106]), [false; 4], "a group for devices");
-        assert_eq!(asks(&[106, 4711]), [true, false, false, false]);
-        assert_eq!(asks(&[4712]), [false, false, false, true], "everybody may connect, and is refused then");
+        assert_eq!(access(&[106]), [false; 4], "a group for devices");
+        assert_eq!(access(&[106, 4711]), [true, false, false, false]);
+        assert_eq!(access(&[4712]), [false, false, false, true], "everybody may connect, and is refused then");
         fs::set_permissions(root.join("run"), fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(asks(&[4711]), [false; 4], "no way to the socket");
+        assert_eq!(access(&[4711]), [false; 4], "no way to the socket");
     }
 
     #[test]
-    fn a_unit_is_known_by_the_daemon_that_starts_it() {
+    fn identifies_the_daemon_from_a_unit_name() {
         let services = |unit: &str| daemon_of(unit).map(|daemon| daemon.services[0]);
         assert_eq!(services(&format!("system.slice/docker-{CONTAINER}.scope")), Some("docker.service"));
         assert_eq!(services(&format!("docker/{CONTAINER}")), Some("docker.service"));
@@ -212,21 +212,21 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_began_with_the_job_obeys_unless_the_container_is_older() {
-        let place = tempfile::tempdir().unwrap();
-        let root = place.path();
+    fn only_new_containers_count_as_started_on_request() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = temp_dir.path();
         let container = format!("system.slice/docker-{CONTAINER}.scope");
-        let obeys = |service: &str, since| only_obeys(root, service, &container, since);
+        let is_on_request = |service: &str, since| started_on_request(root, service, &container, since);
         let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
-        assert!(!obeys("system.slice/docker.service", long_ago), "nothing is known of the container");
-        let folder = root.join(DOCKER.containers[0]).join(CONTAINER);
-        fs::create_dir_all(&folder).unwrap();
-        if !fs::metadata(&folder).unwrap().created().is_ok_and(|made| made > long_ago) {
+        assert!(!is_on_request("system.slice/docker.service", long_ago), "nothing is known of the container");
+        let directory = root.join(DOCKER.containers[0]).join(CONTAINER);
+        fs::create_dir_all(&directory).unwrap();
+        if !fs::metadata(&directory).unwrap().created().is_ok_and(|created| created > long_ago) {
             return skip("the filesystem does not say when a folder was made");
         }
-        assert!(obeys("system.slice/docker.service", long_ago) && obeys("system.slice/containerd.service", long_ago));
-        assert!(!obeys("system.slice/app.service", long_ago), "that may have asked Docker");
+        assert!(is_on_request("system.slice/docker.service", long_ago) && is_on_request("system.slice/containerd.service", long_ago));
+        assert!(!is_on_request("system.slice/app.service", long_ago), "that may have asked Docker");
         let later = SystemTime::now() + Duration::from_secs(60);
-        assert!(!obeys("system.slice/docker.service", later), "it is started again with Docker itself");
+        assert!(!is_on_request("system.slice/docker.service", later), "it is started again with Docker itself");
     }
 }

@@ -30,8 +30,8 @@ impl DiskGrowth {
 
 impl DiskUsage {
     /// Measures the filesystem that contains `directory`.
-    pub(crate) fn at(folder: &Path) -> io::Result<Self> {
-        let found = rustix::fs::statvfs(folder)?;
+    pub(crate) fn at(directory: &Path) -> io::Result<Self> {
+        let found = rustix::fs::statvfs(directory)?;
         Ok(Self {
             bytes: found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize),
             inodes: found.f_files.saturating_sub(found.f_ffree),
@@ -47,9 +47,9 @@ impl DiskUsage {
     pub(crate) fn beyond(self, before: Self, growth: DiskGrowth) -> Vec<String> {
         let kinds =
             [("bytes", self.bytes, before.bytes, growth.bytes), ("inodes", self.inodes, before.inodes, growth.inodes)];
-        let over = kinds.into_iter().filter_map(|(what, now, then, most)| {
-            let (grown, most) = (now.saturating_sub(then), most?);
-            (grown > most).then(|| format!("{grown} {what} more in use, {most} allowed"))
+        let over = kinds.into_iter().filter_map(|(what, now, then, limit)| {
+            let (grown, limit) = (now.saturating_sub(then), limit?);
+            (grown > limit).then(|| format!("{grown} {what} more in use, {limit} allowed"))
         });
         over.collect()
     }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_counts_where_it_is_bounded() {
+    fn reports_growth_only_beyond_a_configured_limit() {
         let (before, now) = (DiskUsage { bytes: 10, inodes: 5 }, DiskUsage { bytes: 30, inodes: 4 });
         let grown = |bytes, inodes| now.beyond(before, DiskGrowth { bytes, inodes });
         assert!(grown(None, None).is_empty() && grown(Some(20), Some(0)).is_empty());

@@ -18,35 +18,35 @@ use serde::{Deserialize, Serialize};
 use super::units::used;
 
 /// The maximum depth of nested slices to inspect, since a job may create its own.
-const DEPTH: u32 = 8;
+const MAX_SLICE_DEPTH: u32 = 8;
 
 /// Lower and upper bounds on the CPU time used by exited units, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EndedTime {
+pub(super) struct ExitedCpuTime {
     least: u64,
     most: u64,
 }
 
-impl EndedTime {
+impl ExitedCpuTime {
     /// Measures the CPU time of exited units in a slice and its nested slices. The result is zero if the kernel does
     /// not account CPU time.
     pub(super) fn in_slice(slice: &Path) -> Self {
-        Self::down_to(slice, DEPTH)
+        Self::measure_to_depth(slice, MAX_SLICE_DEPTH)
     }
 
-    fn down_to(slice: &Path, depth: u32) -> Self {
-        let (before, mut living, mut inner) = (used(slice), 0, Self::default());
+    fn measure_to_depth(slice: &Path, depth: u32) -> Self {
+        let (before, mut live_time, mut inner) = (used(slice), 0, Self::default());
         for entry in fs::read_dir(slice).into_iter().flatten().flatten() {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 continue;
             }
             let group = entry.path();
-            living += used(&group).unwrap_or(0);
+            live_time += used(&group).unwrap_or(0);
             if depth > 0 && group.extension().is_some_and(|extension| extension == "slice") {
-                inner = inner.plus(Self::down_to(&group, depth - 1));
+                inner = inner.plus(Self::measure_to_depth(&group, depth - 1));
             }
         }
-        let ended = |all: Option<u64>| all.unwrap_or(0).saturating_sub(living);
+        let ended = |all: Option<u64>| all.unwrap_or(0).saturating_sub(live_time);
         inner.plus(Self { least: ended(before), most: ended(used(slice)) })
     }
 
@@ -62,8 +62,8 @@ impl EndedTime {
 }
 
 #[cfg(test)]
-impl EndedTime {
-    pub(super) fn in_a_test(time: u64) -> Self {
+impl ExitedCpuTime {
+    pub(super) fn for_test(time: u64) -> Self {
         Self { least: time, most: time }
     }
 }
@@ -83,36 +83,36 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_known_by_the_time_that_it_had() {
-        let ended = |groups: &[(&str, u64)]| EndedTime::in_slice(&host(groups).path().join("s"));
+    fn detects_exited_units_by_their_cpu_time() {
+        let ended = |groups: &[(&str, u64)]| ExitedCpuTime::in_slice(&host(groups).path().join("s"));
         let before = ended(&[("s", 90), ("s/ssh.service", 30), ("s/cron.service", 20)]);
-        assert_eq!(before, EndedTime { least: 40, most: 40 });
+        assert_eq!(before, ExitedCpuTime { least: 40, most: 40 });
         let busy = ended(&[("s", 190), ("s/ssh.service", 100), ("s/cron.service", 50)]);
         assert!(!busy.is_more_than(before), "these have only worked on");
         assert!(ended(&[("s", 91), ("s/ssh.service", 30), ("s/cron.service", 20)]).is_more_than(before));
         assert!(ended(&[("s", 90), ("s/ssh.service", 30)]).is_more_than(before), "one that was there is gone");
         let getty = ended(&[("s", 100), ("s/ssh.service", 30), ("s/g.slice", 30), ("s/g.slice/getty@1.service", 20)]);
-        assert_eq!(getty, EndedTime { least: 50, most: 50 }, "also in a slice of its own");
-        assert_eq!(ended(&[]), EndedTime::default());
+        assert_eq!(getty, ExitedCpuTime { least: 50, most: 50 }, "also in a slice of its own");
+        assert_eq!(ended(&[]), ExitedCpuTime::default());
     }
 
     #[test]
-    fn a_group_that_is_gone_has_left_its_time_to_the_one_around_it() {
+    fn removed_cgroup_leaves_its_cpu_time_in_its_parent() {
         let Some(base) = crate::os::cgroup::usable_base(None) else { return crate::host::trial::skip("no cgroup v2") };
         let slice = base.join(format!("remuda-ended-{}.slice", std::process::id()));
         let service = slice.join("service");
         fs::create_dir_all(&service).unwrap();
-        let before = EndedTime::in_slice(&slice);
+        let before = ExitedCpuTime::in_slice(&slice);
         let script = r#"echo $$ > "$0/cgroup.procs" && i=0; while [ $i -lt 20000 ]; do i=$((i + 1)); done"#;
         let ran = std::process::Command::new("sh").args(["-c", script]).arg(&service).status();
-        let during = EndedTime::in_slice(&slice);
+        let during = ExitedCpuTime::in_slice(&slice);
         // A process may still be in its cgroup briefly after its parent has reaped it.
         let deadline = std::time::Instant::now() + crate::host::trial::NEVER;
         while fs::remove_dir(&service).is_err() {
             assert!(std::time::Instant::now() < deadline, "the group stays busy");
             std::thread::yield_now();
         }
-        let after = EndedTime::in_slice(&slice);
+        let after = ExitedCpuTime::in_slice(&slice);
         fs::remove_dir(&slice).unwrap();
         assert!(ran.unwrap().success());
         assert!(!during.is_more_than(before) && after.is_more_than(before), "{before:?} {during:?} {after:?}");

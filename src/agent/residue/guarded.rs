@@ -19,37 +19,37 @@ use rustix::fs::OFlags;
 mod limits {
     /// The maximum number of entries counted in a directory, which takes a few seconds on a slow disk. A larger
     /// directory is only recorded as too large.
-    pub(super) const ENTRIES: u64 = 200_000;
+    pub(super) const MAX_ENTRIES: u64 = 200_000;
     /// The largest file that is hashed, which takes about a second on a slow disk. Larger files are compared by size
     /// and timestamps.
-    pub(super) const BYTES: u64 = 256 << 20;
+    pub(super) const MAX_HASHED_BYTES: u64 = 256 << 20;
 }
 
 /// Returns a one-line summary of whatever is at `path`.
-pub(crate) fn look(path: &Path) -> io::Result<String> {
+pub(crate) fn summarize(path: &Path) -> io::Result<String> {
     let status = match fs::symlink_metadata(path) {
         Ok(status) => status,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok("not there".to_owned());
         }
-        Err(error) => return Err(named(path, error)),
+        Err(error) => return Err(with_path(path, error)),
     };
     let kind = status.file_type();
     let what = match () {
         () if kind.is_symlink() => format!("link to {}", fs::read_link(path)?.as_os_str().as_bytes().escape_ascii()),
-        () if kind.is_dir() => measured(path).map_err(|error| named(path, error))?,
-        () if kind.is_file() => contents(path, status.size()).map_err(|error| named(path, error))?,
+        () if kind.is_dir() => summarize_directory(path).map_err(|error| with_path(path, error))?,
+        () if kind.is_file() => summarize_file(path, status.size()).map_err(|error| with_path(path, error))?,
         () if kind.is_block_device() || kind.is_char_device() => format!("device {:x}", status.rdev()),
         () => "neither file nor folder".to_owned(),
     };
     Ok(format!("{what}, {:o} of {}:{}", status.mode() & 0o7777, status.uid(), status.gid()))
 }
 
-fn contents(path: &Path, size: u64) -> io::Result<String> {
+fn summarize_file(path: &Path, size: u64) -> io::Result<String> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let mut file = File::options().read(true).custom_flags(flags).open(path)?;
     let status = file.metadata()?;
-    if !status.is_file() || status.size() > limits::BYTES {
+    if !status.is_file() || status.size() > limits::MAX_HASHED_BYTES {
         return Ok(format!("file of {size} bytes, {}.{}", status.mtime(), status.ctime()));
     }
     let mut hasher = blake3::Hasher::new();
@@ -57,11 +57,11 @@ fn contents(path: &Path, size: u64) -> io::Result<String> {
     Ok(format!("file of {size} bytes, {}", &hasher.finalize().to_hex()[..16]))
 }
 
-fn measured(folder: &Path) -> io::Result<String> {
+fn summarize_directory(directory: &Path) -> io::Result<String> {
     let (mut entries, mut bytes) = (0_u64, 0_u64);
-    let mut open: Vec<PathBuf> = vec![folder.to_path_buf()];
-    while let Some(folder) = open.pop() {
-        for entry in fs::read_dir(&folder)? {
+    let mut pending: Vec<PathBuf> = vec![directory.to_path_buf()];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(&directory)? {
             let entry = entry?;
             let status = match entry.metadata() {
                 Ok(status) => status,
@@ -69,11 +69,11 @@ fn measured(folder: &Path) -> io::Result<String> {
                 Err(error) => return Err(error),
             };
             entries += 1;
-            if entries > limits::ENTRIES {
-                return Ok(format!("folder of more than {} entries", limits::ENTRIES));
+            if entries > limits::MAX_ENTRIES {
+                return Ok(format!("folder of more than {} entries", limits::MAX_ENTRIES));
             }
             if status.is_dir() {
-                open.push(entry.path());
+                pending.push(entry.path());
             } else {
                 bytes = bytes.saturating_add(status.size());
             }
@@ -82,7 +82,7 @@ fn measured(folder: &Path) -> io::Result<String> {
     Ok(format!("folder of {entries} entries, {bytes} bytes"))
 }
 
-fn named(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -94,27 +94,27 @@ mod tests {
 
     #[test]
     fn every_change_is_seen() {
-        let place = tempfile::tempdir().unwrap();
-        let (file, folder) = (place.path().join("file"), place.path().join("folder"));
-        fs::create_dir(&folder).unwrap();
-        let mut seen = vec![look(&file).unwrap(), look(&folder).unwrap()];
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (file, directory) = (temp_dir.path().join("file"), temp_dir.path().join("folder"));
+        fs::create_dir(&directory).unwrap();
+        let mut seen = vec![summarize(&file).unwrap(), summarize(&directory).unwrap()];
         fs::write(&file, "precious").unwrap();
-        seen.push(look(&file).unwrap());
+        seen.push(summarize(&file).unwrap());
         fs::write(&file, "precioua").unwrap();
-        seen.push(look(&file).unwrap());
+        seen.push(summarize(&file).unwrap());
         fs::set_permissions(&file, fs::Permissions::from_mode(0o666)).unwrap();
-        seen.push(look(&file).unwrap());
+        seen.push(summarize(&file).unwrap());
         fs::remove_file(&file).unwrap();
-        symlink(&folder, &file).unwrap();
-        seen.push(look(&file).unwrap());
-        fs::create_dir(folder.join("d")).unwrap();
-        seen.push(look(&folder).unwrap());
-        fs::write(folder.join("d/f"), "x").unwrap();
-        seen.push(look(&folder).unwrap());
-        fs::write(folder.join("d/f"), "xy").unwrap();
-        seen.push(look(&folder).unwrap());
+        symlink(&directory, &file).unwrap();
+        seen.push(summarize(&file).unwrap());
+        fs::create_dir(directory.join("d")).unwrap();
+        seen.push(summarize(&directory).unwrap());
+        fs::write(directory.join("d/f"), "x").unwrap();
+        seen.push(summarize(&directory).unwrap());
+        fs::write(directory.join("d/f"), "xy").unwrap();
+        seen.push(summarize(&directory).unwrap());
         let different: std::collections::BTreeSet<_> = seen.iter().collect();
         assert_eq!(different.len(), seen.len(), "{seen:#?}");
-        assert_eq!(look(&folder).unwrap(), *seen.last().unwrap(), "what did not change looks alike");
+        assert_eq!(summarize(&directory).unwrap(), *seen.last().unwrap(), "what did not change looks alike");
     }
 }

@@ -31,7 +31,7 @@ struct Installed {
 impl Installed {
     /// Reads the system's packages and users. Reuses the package list from `before` if the package database is
     /// unchanged.
-    fn look(system: &Path, before: Option<&Self>) -> Self {
+    fn read_system(system: &Path, before: Option<&Self>) -> Self {
         let stamp = packages::stamp(system);
         let same = before.filter(|before| before.stamp == stamp);
         let packages = same.map_or_else(|| packages::installed(system), |before| before.packages.clone());
@@ -43,16 +43,16 @@ impl Installed {
 
     /// Adds the changes since `before` to the evidence. Set `is_updated` if an automatic host update ran in between.
     fn name_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
-        let name = |thing: &str| thing.split(' ').next().unwrap_or_default().to_owned();
+        let name = |item: &str| item.split(' ').next().unwrap_or_default().to_owned();
         for (subject, now, was) in
             [("packages", &self.packages, &before.packages), ("users", &self.users, &before.users)]
         {
-            let names: BTreeSet<String> = now.iter().map(|thing| name(thing)).collect();
-            let gone = was.iter().map(|thing| name(thing)).filter(|thing| !names.contains(thing));
-            for thing in now.difference(was).cloned().chain(gone.map(|thing| format!("{thing} is gone"))) {
+            let names: BTreeSet<String> = now.iter().map(|item| name(item)).collect();
+            let gone = was.iter().map(|item| name(item)).filter(|item| !names.contains(item));
+            for item in now.difference(was).cloned().chain(gone.map(|item| format!("{item} is gone"))) {
                 match is_updated {
-                    true => evidence.note("unattributed", format!("{subject} {thing}")),
-                    false => evidence.note(&format!("{subject}-changed"), thing),
+                    true => evidence.note("unattributed", format!("{subject} {item}")),
+                    false => evidence.note(&format!("{subject}-changed"), item),
                 }
             }
         }
@@ -61,20 +61,20 @@ impl Installed {
 
 /// Records the host's packages and users, if the job about to start runs as root.
 pub(super) fn note(roots: &Roots) -> io::Result<()> {
-    if !is_root(roots) {
+    if !job_runs_as_root(roots) {
         return Ok(());
     }
-    let before = noted(roots);
-    let now = Installed::look(Path::new("/"), before.as_ref());
+    let before = read_recorded(roots);
+    let now = Installed::read_system(Path::new("/"), before.as_ref());
     if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&path(roots), &now) }
 }
 
 /// Adds the packages and users that changed since the worker's job started to the evidence.
 pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
-    if is_root(roots)
+    if job_runs_as_root(roots)
         && activity::is_noted(roots)?
-        && let Some(before) = noted(roots)
-        && let now = Installed::look(Path::new("/"), Some(&before))
+        && let Some(before) = read_recorded(roots)
+        && let now = Installed::read_system(Path::new("/"), Some(&before))
         && now != before
     {
         now.name_changes(&before, !Activity::since(roots)?.updates().is_empty(), evidence);
@@ -82,11 +82,11 @@ pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result
     Ok(())
 }
 
-fn is_root(roots: &Roots) -> bool {
-    roots.uid().is_none() && rustix::process::geteuid().is_root()
+fn job_runs_as_root(roots: &Roots) -> bool {
+    roots.uid().is_none() && rustix::process::geteuid().job_runs_as_root()
 }
 
-fn noted(roots: &Roots) -> Option<Installed> {
+fn read_recorded(roots: &Roots) -> Option<Installed> {
     record::read(&path(roots)).ok().flatten()
 }
 
@@ -99,29 +99,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_installed_upgraded_and_removed_is_named() {
+    fn reports_installed_upgraded_and_removed_packages() {
         let system = tempfile::tempdir().unwrap();
         ["etc", "var/lib/dpkg"].iter().for_each(|folder| fs::create_dir_all(system.path().join(folder)).unwrap());
-        let look = |packages: &[(&str, &str, &str)], users: &str| {
+        let read_system = |packages: &[(&str, &str, &str)], users: &str| {
             let one = |(name, status, version): &(_, _, _)| {
                 format!("Package: {name}\nStatus: {status}\nVersion: {version}\n\n")
             };
             fs::write(system.path().join("var/lib/dpkg/status"), packages.iter().map(one).collect::<String>()).unwrap();
             fs::write(system.path().join("etc/passwd"), users).unwrap();
-            Installed::look(system.path(), None)
+            Installed::read_system(system.path(), None)
         };
         let (there, gone) = ("install ok installed", "deinstall ok config-files");
-        let before = look(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
-        let now = look(
+        let before = read_system(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
+        let now = read_system(
             &[("curl", there, "8"), ("jq", there, "1"), ("make", there, "4"), ("vim", gone, "9")],
             "root:x\njoe:x\n",
         );
-        let said = |is_updated| {
+        let evidence_text = |is_updated| {
             let mut evidence = Evidence::default();
             now.name_changes(&before, is_updated, &mut evidence);
             evidence.text()
         };
-        assert_eq!(said(false), "packages-changed=3 [curl 8, jq 1, vim is gone]; users-changed=1 [joe]");
-        assert!(said(true).starts_with("unattributed=4 [packages curl 8, "));
+        assert_eq!(evidence_text(false), "packages-changed=3 [curl 8, jq 1, vim is gone]; users-changed=1 [joe]");
+        assert!(evidence_text(true).starts_with("unattributed=4 [packages curl 8, "));
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Object {
     /// The uid of the object's current owner.
     pub(crate) owner: u32,
     /// The uid of the object's creator, which stays the same when the owner changes.
-    pub(crate) maker: u32,
+    pub(crate) creator: u32,
     /// Whether a process has the object mapped. The kernel only reports this for shared memory.
     pub(crate) attached: bool,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Object {
 impl Object {
     /// Returns `true` if this user owns or created the object.
     pub(crate) fn is_of(&self, uid: u32) -> bool {
-        self.owner == uid || self.maker == uid
+        self.owner == uid || self.creator == uid
     }
 
     /// Formats the object's kind, ID and owner, for example `shm 7 of 1000`.
@@ -64,20 +64,20 @@ pub(crate) fn of_kind(kind: &'static str) -> io::Result<Vec<Object>> {
 fn parse(kind: &'static str, list: &str) -> Vec<Object> {
     let mut lines = list.lines();
     let titles: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
-    let place = |title: &str| titles.iter().position(|found| *found == title);
-    let (owner, maker, attached) = (place("uid"), place("cuid"), place("nattch"));
+    let column = |title: &str| titles.iter().position(|found| *found == title);
+    let (owner, creator, attached) = (column("uid"), column("cuid"), column("nattch"));
     let object = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let number = |place: Option<usize>| fields.get(place?)?.parse::<u32>().ok();
+        let number = |column: Option<usize>| fields.get(column?)?.parse::<u32>().ok();
         let (id, attached) = ((*fields.get(1)?).to_owned(), number(attached).is_some_and(|count| count > 0));
-        Some(Object { kind, id, owner: number(owner)?, maker: number(maker)?, attached })
+        Some(Object { kind, id, owner: number(owner)?, creator: number(creator)?, attached })
     };
     lines.filter_map(object).collect()
 }
 
 /// A handle to the POSIX message queues of this IPC namespace.
 pub(crate) struct Queues {
-    folder: OwnedFd,
+    directory: OwnedFd,
 }
 
 /// A POSIX message queue.
@@ -91,26 +91,26 @@ impl Queues {
     /// Opens the message queue filesystem. Returns `None` if it is not accessible.
     pub(crate) fn open() -> io::Result<Option<Self>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        if let Ok(mounted) = mounted_nowhere() {
-            let folder = rustix::fs::openat(&mounted, c".", flags, Mode::empty())?;
-            return Ok(Some(Self { folder }));
+        if let Ok(mounted) = detached_mount() {
+            let directory = rustix::fs::openat(&mounted, c".", flags, Mode::empty())?;
+            return Ok(Some(Self { directory }));
         }
         let here = mounts::read()?.into_iter().rfind(|mount| mount.point == Path::new(QUEUES));
         if here.is_none_or(|mount| mount.kind != b"mqueue") {
             return Ok(None);
         }
-        Ok(Some(Self { folder: rustix::fs::open(QUEUES, flags | OFlags::NOFOLLOW, Mode::empty())? }))
+        Ok(Some(Self { directory: rustix::fs::open(QUEUES, flags | OFlags::NOFOLLOW, Mode::empty())? }))
     }
 
     /// Lists the queues that currently exist.
     pub(crate) fn list(&self) -> io::Result<Vec<Queue>> {
         let mut found = Vec::new();
-        for entry in rustix::fs::Dir::read_from(&self.folder)? {
+        for entry in rustix::fs::Dir::read_from(&self.directory)? {
             let name = entry?.file_name().to_owned();
             if matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
-            match rustix::fs::statat(&self.folder, &name, AtFlags::SYMLINK_NOFOLLOW) {
+            match rustix::fs::statat(&self.directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(status) => found.push(Queue { name, owner: status.st_uid }),
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
@@ -121,7 +121,7 @@ impl Queues {
 
     /// Removes a queue. Succeeds if it no longer exists.
     pub(crate) fn remove(&self, queue: &Queue) -> io::Result<()> {
-        match rustix::fs::unlinkat(self.folder.as_fd(), &queue.name, AtFlags::empty()) {
+        match rustix::fs::unlinkat(self.directory.as_fd(), &queue.name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -133,17 +133,17 @@ impl Queues {
     /// Creates a queue owned by this user.
     pub(crate) fn make_in_a_test(&self, name: &str, owner: u32) {
         let flags = OFlags::CREATE | OFlags::RDONLY | OFlags::CLOEXEC;
-        let queue = rustix::fs::openat(&self.folder, name, flags, Mode::RUSR | Mode::WUSR).unwrap();
+        let queue = rustix::fs::openat(&self.directory, name, flags, Mode::RUSR | Mode::WUSR).unwrap();
         rustix::fs::fchown(&queue, Some(rustix::fs::Uid::from_raw(owner)), None).unwrap();
     }
 }
 
-fn mounted_nowhere() -> io::Result<OwnedFd> {
+fn detached_mount() -> io::Result<OwnedFd> {
     let opened = rustix::mount::fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_create(&opened)?;
-    let quiet =
+    let restrictions =
         MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
-    Ok(rustix::mount::fsmount(&opened, FsMountFlags::FSMOUNT_CLOEXEC, quiet)?)
+    Ok(rustix::mount::fsmount(&opened, FsMountFlags::FSMOUNT_CLOEXEC, restrictions)?)
 }
 
 #[cfg(test)]
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_known_by_owner_and_by_maker() {
+    fn matches_objects_by_owner_and_by_creator() {
         let list = "       key      semid perms      nsems   uid   gid  cuid  cgid      otime      ctime\n\
                              0          3   600          1  1000  1000  1000  1000          0 1700000000\n\
                              7          9   600          1     0     0  4711  4711          0 1700000000\n";

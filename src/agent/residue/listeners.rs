@@ -18,7 +18,7 @@ use crate::os::{kernel, process};
 const TABLES: [(&str, &str); 6] =
     [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07"), ("udplite", "07"), ("udplite6", "07")];
 /// The flag that marks a Unix socket as listening.
-const LISTENS: u32 = 0x1_0000;
+const LISTENING_FLAG: u32 = 0x1_0000;
 /// The type code of a Unix datagram socket, which receives without listening.
 const DATAGRAM: &str = "0002";
 
@@ -36,9 +36,9 @@ pub(crate) struct Listener {
 /// Lists all waiting sockets in this network namespace.
 pub(crate) fn all() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
-    for (kind, waits) in TABLES {
+    for (kind, waiting_state) in TABLES {
         if let Some(table) = table(kind)? {
-            found.extend(table.lines().skip(1).filter_map(|line| internet(kind, waits, line)));
+            found.extend(table.lines().skip(1).filter_map(|line| parse_inet_line(kind, waiting_state, line)));
         }
     }
     if let Some(table) = table("unix")? {
@@ -58,14 +58,14 @@ fn table(kind: &str) -> io::Result<Option<String>> {
 }
 
 /// Parses a line of a TCP or UDP table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`.
-fn internet(kind: &str, waits: &str, line: &str) -> Option<Listener> {
+fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
     let shown = match address(local) {
         Some(address) => format!("{} {address}", kind.trim_end_matches('6')),
         None => format!("{kind} {local}"),
     };
-    (*state == waits).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
+    (*state == waiting_state).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
 }
 
 /// Parses a line of the Unix socket table: `Num RefCount Protocol Flags Type St Inode Path`. Skips unnamed sockets,
@@ -75,8 +75,8 @@ fn unix(line: &str) -> Option<Listener> {
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
     let (kind, inode) = (fields.next()?, fields.nth(1)?.parse().ok()?);
     let name = fields.collect::<Vec<_>>().join(" ");
-    let waits = flags & LISTENS != 0 || kind == DATAGRAM;
-    (waits && !name.is_empty()).then(|| Listener { shown: format!("unix {}", name.escape_debug()), uid: None, inode })
+    let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM;
+    (is_waiting && !name.is_empty()).then(|| Listener { shown: format!("unix {}", name.escape_debug()), uid: None, inode })
 }
 
 /// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.
@@ -100,7 +100,7 @@ pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Proc
         // The process has exited, or we may not inspect it.
         let Ok(open) = fs::read_dir(format!("/proc/{}/fd", process.id.pid)) else { continue };
         let held: HashSet<u64> =
-            open.flatten().filter_map(|entry| socket(&fs::read_link(entry.path()).ok()?)).collect();
+            open.flatten().filter_map(|entry| socket_inode(&fs::read_link(entry.path()).ok()?)).collect();
         for inode in held.intersection(inodes) {
             found.entry(*inode).or_default().push(process.clone());
         }
@@ -109,7 +109,7 @@ pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Proc
 }
 
 /// Extracts the inode from a descriptor link of the form `socket:[inode]`.
-fn socket(link: &std::path::Path) -> Option<u64> {
+fn socket_inode(link: &std::path::Path) -> Option<u64> {
     link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_is_seen_with_who_made_and_who_holds_it() {
+    fn lists_listeners_with_their_creators_and_holders() {
         let name = format!("remuda test {}", std::process::id());
         let _unix = UnixListener::bind_addr(&UnixAddress::from_abstract_name(&name).unwrap()).unwrap();
         let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
@@ -131,8 +131,8 @@ mod tests {
             format!("udp {}", udp.local_addr().unwrap()),
             format!("unix @{name}"),
         ];
-        let six = TcpListener::bind("[::1]:0").ok();
-        wanted.extend(six.iter().map(|six| format!("tcp {}", six.local_addr().unwrap())));
+        let ipv6 = TcpListener::bind("[::1]:0").ok();
+        wanted.extend(ipv6.iter().map(|ipv6| format!("tcp {}", ipv6.local_addr().unwrap())));
         let found = all().unwrap();
         let me = rustix::process::geteuid().as_raw();
         for shown in wanted {

@@ -13,7 +13,7 @@ use crate::os::record;
 
 /// Records the residue that a cleaning run reported.
 pub(crate) fn note(roots: &Roots, found: &[Difference]) -> io::Result<()> {
-    let things: Vec<&Difference> = found.iter().filter(|difference| difference.may_be_anothers()).collect();
+    let things: Vec<&Difference> = found.iter().filter(|difference| difference.may_be_external()).collect();
     if things.is_empty() { Ok(()) } else { record::write(&path(roots), &things) }
 }
 

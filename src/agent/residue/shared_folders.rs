@@ -19,38 +19,38 @@ pub(super) const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 /// The directories in which the host lists the users that have something running.
 const USERS: [&str; 2] = ["/run/user", "/run/systemd/users"];
 /// The name prefixes of the private temporary directories that the host creates for running services.
-const HOSTS_OWN: [&str; 2] = ["systemd-private-", "snap-private-tmp"];
+const SERVICE_PRIVATE_PREFIXES: [&str; 2] = ["systemd-private-", "snap-private-tmp"];
 
 mod limits {
     /// The maximum number of entries compared per directory. Beyond that, new entries cannot be identified.
-    pub(super) const ENTRIES: usize = 20_000;
+    pub(super) const MAX_ENTRIES: usize = 20_000;
 }
 
 /// Lists the entries that this user owns in these directories.
-pub(super) fn of(uid: u32, places: &[&str]) -> io::Result<Vec<String>> {
+pub(super) fn of(uid: u32, directories: &[&str]) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
-    for place in places {
-        let entries = match fs::read_dir(place) {
+    for directory in directories {
+        let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(named(place, &error)),
+            Err(error) => return Err(with_path(directory, &error)),
         };
         for (number, entry) in entries.enumerate() {
             let entry = entry?;
-            if number >= limits::ENTRIES {
-                found.retain(|thing: &String| !thing.starts_with(&format!("{place}/")));
-                found.push(format!("{place} has too much in it to be compared"));
+            if number >= limits::MAX_ENTRIES {
+                found.retain(|item: &String| !item.starts_with(&format!("{directory}/")));
+                found.push(format!("{directory} has too much in it to be compared"));
                 break;
             }
             let name = entry.file_name();
-            if HOSTS_OWN.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes())) {
+            if SERVICE_PRIVATE_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes())) {
                 continue;
             }
             match entry.metadata() {
                 Ok(status) if status.uid() == uid => found.push(with_owner(&mounts::shown(&entry.path()), uid)),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(named(place, &error)),
+                Err(error) => return Err(with_path(directory, &error)),
             }
         }
     }
@@ -60,18 +60,18 @@ pub(super) fn of(uid: u32, places: &[&str]) -> io::Result<Vec<String>> {
 /// Lists the runtime directory or file of every active user, or only of the user `only`.
 pub(super) fn users(only: Option<u32>) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
-    for place in USERS {
-        let entries = match fs::read_dir(place) {
+    for directory in USERS {
+        let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             // The host does not track active users here, or does not let us see them.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => continue,
-            Err(error) => return Err(named(place, &error)),
+            Err(error) => return Err(with_path(directory, &error)),
         };
         for entry in entries {
             let name = entry?.file_name();
             let uid = name.to_str().and_then(|name| name.parse::<u32>().ok());
             if uid.is_some_and(|uid| only.is_none_or(|only| only == uid)) {
-                found.push(mounts::shown(&Path::new(place).join(name)));
+                found.push(mounts::shown(&Path::new(directory).join(name)));
             }
         }
     }
@@ -79,27 +79,27 @@ pub(super) fn users(only: Option<u32>) -> io::Result<Vec<String>> {
 }
 
 /// Appends the owner to an item's description.
-pub(super) fn with_owner(thing: &str, uid: u32) -> String {
-    format!("{thing} of {uid}")
+pub(super) fn with_owner(item: &str, uid: u32) -> String {
+    format!("{item} of {uid}")
 }
 
 /// Removes the owner from an item's description.
-pub(super) fn without_owner(thing: &str) -> &str {
-    thing.rsplit_once(" of ").map_or(thing, |(thing, _)| thing)
+pub(super) fn without_owner(item: &str) -> &str {
+    item.rsplit_once(" of ").map_or(item, |(item, _)| item)
 }
 
 /// Returns an item's real path. On many hosts /tmp links to a larger disk, and open files are reported under that path.
-pub(super) fn real(thing: &str) -> PathBuf {
-    let path = Path::new(without_owner(thing));
-    let place = path.parent().and_then(|place| fs::canonicalize(place).ok());
-    match (place, path.file_name()) {
-        (Some(place), Some(name)) => Path::new(&mounts::shown(&place)).join(name),
+pub(super) fn real(item: &str) -> PathBuf {
+    let path = Path::new(without_owner(item));
+    let directory = path.parent().and_then(|directory| fs::canonicalize(directory).ok());
+    match (directory, path.file_name()) {
+        (Some(directory), Some(name)) => Path::new(&mounts::shown(&directory)).join(name),
         _ => path.to_owned(),
     }
 }
 
-fn named(place: &str, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{place}: {error}"))
+fn with_path(directory: &str, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{directory}: {error}"))
 }
 
 #[cfg(test)]
@@ -108,10 +108,10 @@ mod tests {
 
     #[test]
     fn entries_are_listed_by_their_owner() {
-        let place = tempfile::tempdir().unwrap();
-        let (me, path) = (rustix::process::geteuid().as_raw(), place.path().to_str().unwrap().to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let (me, path) = (rustix::process::geteuid().as_raw(), directory.path().to_str().unwrap().to_owned());
         for name in ["mine", "systemd-private-1-x.service-2"] {
-            fs::create_dir(place.path().join(name)).unwrap();
+            fs::create_dir(directory.path().join(name)).unwrap();
         }
         assert_eq!(of(me, &[&path, "/not/there"]).unwrap(), [format!("{path}/mine of {me}")]);
         assert_eq!(of(me + 1, &[&path]).unwrap(), [""; 0]);

@@ -51,7 +51,7 @@ pub(super) const UNITS: &str = "units";
 /// The subject for files and directories that jobs must not change.
 const GUARDED: &str = "guarded";
 /// The subject for disk usage that has grown beyond its limit.
-const ROOM: &str = "disk";
+const DISK: &str = "disk";
 
 /// The parts of the host that a cleaning plan checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl SnapshotScope {
     }
 
     /// Returns `true` if the scope has nothing to check.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.objects && !self.sockets && !self.everything
     }
 }
@@ -147,68 +147,68 @@ impl Difference {
 
     /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to a
     /// pool's guarded paths or disk limit.
-    pub(super) fn may_be_anothers(&self) -> bool {
-        self.subject != GUARDED && self.subject != ROOM
+    pub(super) fn may_be_external(&self) -> bool {
+        self.subject != GUARDED && self.subject != DISK
     }
 }
 
 impl HostSnapshot {
     /// Takes a snapshot of the `wanted` parts of the host that this worker's jobs could reach.
     pub(crate) fn look(roots: &Roots, wanted: &SnapshotScope, reach: Reach) -> io::Result<Self> {
-        let mut around = Self::default();
+        let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
         let (own, user) = (roots.uid(), roots.uid().unwrap_or(me.as_raw()));
         if reach == Reach::Everything {
-            around.look_at_objects(wanted, user)?;
+            snapshot.add_ipc_objects(wanted, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
             // processes is alive. The agent has adopted any orphans and `strays` has killed them, unless the host lacks
             // subreapers.
             if own.is_some() || !roots.host().capabilities().subreaper {
-                around.look_at_processes(wanted, roots)?;
+                snapshot.add_sockets_and_orphans(wanted, roots)?;
             }
             if wanted.everything {
                 let mut folders: Vec<PathBuf> = wanted.folders.iter().map(|folder| roots.further(folder)).collect();
                 folders.extend(folders::real(&folders, roots).unwrap_or_default());
                 let shown: Vec<PathBuf> = folders.iter().map(|folder| mounts::shown(folder).into()).collect();
-                let leads =
+                let is_pool_directory =
                     |thing: &str| shown.iter().any(|folder| folder.starts_with(shared_folders::without_owner(thing)));
                 for (subject, shared) in
                     [(MEMORY, &shared_folders::MEMORY[..]), (TEMPORARY, &shared_folders::TEMPORARY[..])]
                 {
                     let found = shared_folders::of(user, shared)?;
-                    around.add(subject, found.into_iter().filter(|thing| !leads(thing)));
+                    snapshot.add(subject, found.into_iter().filter(|thing| !leads(thing)));
                 }
-                around.add(USERS, shared_folders::users(own)?);
+                snapshot.add(USERS, shared_folders::users(own)?);
             }
         }
-        if wanted.everything && daemons::may_ask(roots) {
+        if wanted.everything && daemons::can_use_daemon(roots) {
             // Skip units that the worker's jobs could not have started.
             let activity = Activity::since(roots)?;
-            let ordered = activity.job_startable_units().filter(|unit| daemons::may_order(roots, unit));
-            around.add(UNITS, ordered.cloned());
+            let ordered = activity.job_startable_units().filter(|unit| daemons::could_have_started(roots, unit));
+            snapshot.add(UNITS, ordered.cloned());
         }
         if wanted.everything && reach != Reach::Nothing {
             // A job running as root can write any user's files.
-            let counts = |owner: u32| owner == user || (own.is_none() && me.is_root());
+            let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
             let listed =
                 [(TIMERS, timers::tables()?), (SCHEDULES, timers::schedules()?), (UNIT_FILES, unit_files::all()?)];
             for (subject, files) in listed {
-                around.add(subject, files.into_iter().filter(|file| counts(file.owner)).map(|file| file.shown));
+                snapshot.add(subject, files.into_iter().filter(|file| is_writable_by_job(file.owner)).map(|file| file.shown));
             }
         }
         if wanted.everything {
             for path in &wanted.guarded {
-                around.guarded.insert(mounts::shown(path), guarded::summarize(path)?);
+                snapshot.guarded.insert(mounts::shown(path), guarded::summarize(path)?);
             }
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
             if wanted.growth.is_bounded() && !aside::has_pending_deletions(roots.host())? {
-                around.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
+                snapshot.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
             }
         }
-        Ok(around)
+        Ok(snapshot)
     }
 
-    fn look_at_objects(&mut self, wanted: &SnapshotScope, user: u32) -> io::Result<()> {
+    fn add_ipc_objects(&mut self, wanted: &SnapshotScope, user: u32) -> io::Result<()> {
         if !wanted.objects {
             return Ok(());
         }
@@ -226,9 +226,9 @@ impl HostSnapshot {
         Ok(())
     }
 
-    fn look_at_processes(&mut self, wanted: &SnapshotScope, roots: &Roots) -> io::Result<()> {
+    fn add_sockets_and_orphans(&mut self, wanted: &SnapshotScope, roots: &Roots) -> io::Result<()> {
         let own = roots.uid();
-        let others = if own.is_some() || !wanted.sockets { HashSet::new() } else { of_others(roots)? };
+        let others = if own.is_some() || !wanted.sockets { HashSet::new() } else { other_workers_processes(roots)? };
         if wanted.sockets {
             self.add(SOCKETS, sockets(own, &others)?);
         }
@@ -238,23 +238,23 @@ impl HostSnapshot {
         Ok(())
     }
 
-    fn add(&mut self, subject: &str, things: impl IntoIterator<Item = String>) {
+    fn add(&mut self, subject: &str, items: impl IntoIterator<Item = String>) {
         let subject = self.subjects.entry(subject.to_owned()).or_default();
-        for thing in things {
+        for thing in items {
             *subject.entry(thing).or_insert(0) += 1;
         }
     }
 
     /// Returns `true` if the snapshot contains this item.
     pub(super) fn has(&self, difference: &Difference) -> bool {
-        self.subjects.get(&difference.subject).is_some_and(|things| things.contains_key(&difference.thing))
+        self.subjects.get(&difference.subject).is_some_and(|items| items.contains_key(&difference.thing))
     }
 
     /// Applies the reported differences to this snapshot if they still hold in `now`. A difference that has since been
     /// fixed is skipped, so that the fix is not reported as a change.
-    pub(crate) fn accept(&mut self, named: Vec<Difference>, now: &Self) {
-        for difference in named {
-            match difference.thing.strip_suffix(GONE).map(|thing| Difference::new(&difference.subject, thing)) {
+    pub(crate) fn accept(&mut self, reported: Vec<Difference>, now: &Self) {
+        for difference in reported {
+            match difference.thing.strip_suffix(GONE_SUFFIX).map(|thing| Difference::new(&difference.subject, thing)) {
                 Some(gone) if !now.has(&gone) => {
                     self.subjects.entry(gone.subject).or_default().remove(&gone.thing);
                 }
@@ -265,13 +265,13 @@ impl HostSnapshot {
     }
 
     /// Carries the disk usage over from `before` if this snapshot did not measure it.
-    pub(crate) fn keep_room(&mut self, before: Option<&Self>) {
+    pub(crate) fn inherit_disk_usage(&mut self, before: Option<&Self>) {
         self.room = self.room.or(before.and_then(|before| before.room));
     }
 
     /// Replaces this snapshot's items with those of `newer`, keeping the guarded paths and disk usage.
-    pub(crate) fn renew(&mut self, look: Self) {
-        self.subjects = look.subjects;
+    pub(crate) fn renew(&mut self, newer: Self) {
+        self.subjects = newer.subjects;
     }
 
     /// Returns the differences from `before`. Set `own_user` if the worker has a dedicated user, whose items all count
@@ -279,18 +279,18 @@ impl HostSnapshot {
     pub(crate) fn beyond(&self, before: Option<&Self>, own_user: bool, wanted: &SnapshotScope) -> Vec<Difference> {
         let mut found = Vec::new();
         let nothing = BTreeMap::new();
-        for (subject, things) in &self.subjects {
+        for (subject, items) in &self.subjects {
             let known = before.and_then(|before| before.subjects.get(subject));
             // Units have no owner, so they are always compared with the earlier snapshot.
             let Some(known) = (if own_user && subject != UNITS { Some(&nothing) } else { known }) else { continue };
-            let more = things.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
+            let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| Difference::new(subject, thing)));
             // Report removals too: an operator's deleted timer will not run, and a service without its link will not
             // start.
-            let starts = [TIMERS, SCHEDULES, UNIT_FILES].contains(&subject.as_str());
-            let is_gone = |thing: &&String| !things.contains_key(*thing) && !timers::goes_by_itself(thing);
-            let gone = known.keys().filter(|thing| starts && is_gone(thing));
-            found.extend(gone.map(|thing| Difference::new(subject, format!("{thing}{GONE}"))));
+            let reports_removals = [TIMERS, SCHEDULES, UNIT_FILES].contains(&subject.as_str());
+            let is_gone = |thing: &&String| !items.contains_key(*thing) && !timers::expires_by_itself(thing);
+            let gone = known.keys().filter(|thing| reports_removals && is_gone(thing));
+            found.extend(gone.map(|thing| Difference::new(subject, format!("{thing}{GONE_SUFFIX}"))));
         }
         for (path, is) in &self.guarded {
             if let Some(was) = before.and_then(|before| before.guarded.get(path)).filter(|was| *was != is) {
@@ -298,21 +298,21 @@ impl HostSnapshot {
             }
         }
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
-            found.extend(now.beyond(then, wanted.growth).into_iter().map(|words| Difference::new(ROOM, words)));
+            found.extend(now.beyond(then, wanted.growth).into_iter().map(|description| Difference::new(DISK, description)));
         }
         found.retain(|difference| {
-            let words = format!("{} {}", difference.subject, difference.thing);
-            !wanted.allowed.iter().any(|allowed| words.starts_with(allowed.trim()))
+            let description = format!("{} {}", difference.subject, difference.thing);
+            !wanted.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))
         });
         found
     }
 }
 
 /// The suffix added to the description of an item that has disappeared.
-const GONE: &str = " is gone";
+const GONE_SUFFIX: &str = " is gone";
 
 /// Returns the processes and supervisors of the agent's other workers.
-fn of_others(roots: &Roots) -> io::Result<HashSet<Id>> {
+fn other_workers_processes(roots: &Roots) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
     for other in roots.host().others(roots.worker())? {
         let theirs = Scope { roots: other, tokens: 0..=u64::MAX }.everyone()?;
@@ -340,14 +340,14 @@ fn sockets(own: Option<u32>, others: &HashSet<Id>) -> io::Result<Vec<String>> {
 /// Lists the orphaned processes (such as daemons) of the agent's user, excluding those of other workers' jobs.
 fn orphans(others: &HashSet<Id>) -> io::Result<Vec<String>> {
     let all = process::all()?.processes;
-    let line = process::ancestors_in(&all);
+    let ancestors = process::ancestors_in(&all);
     let me = rustix::process::geteuid().as_raw();
     let own = rustix::process::getpid().as_raw_nonzero().get();
-    let takes_orphans = |parent: process::Pid| parent <= 1 || (parent != own && line.contains(&parent));
+    let is_reaper = |parent: process::Pid| parent <= 1 || (parent != own && ancestors.contains(&parent));
     let orphaned = all.iter().filter(|process| {
         process.is_alive()
-            && takes_orphans(process.parent)
-            && !line.contains(&process.id.pid)
+            && is_reaper(process.parent)
+            && !ancestors.contains(&process.id.pid)
             && !others.contains(&process.id)
     });
     // If we cannot read a process's user, it belongs to someone else.

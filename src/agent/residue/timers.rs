@@ -15,38 +15,38 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::file_list;
-use super::file_list::{FileFolder, ListedFile, every};
+use super::file_list::{FileLocation, ListedFile, any_name};
 
-const fn place(path: &'static str, depth: u32, counts: fn(&[u8]) -> bool) -> FileFolder {
-    FileFolder { path, depth, counts }
+const fn location(path: &'static str, depth: u32, name_filter: fn(&[u8]) -> bool) -> FileLocation {
+    FileLocation { path, depth, name_filter }
 }
 
 /// The locations of crontabs and at jobs on common distributions.
-const TABLES: [FileFolder; 4] = [
-    place("/etc/crontab", 0, every),
-    place("/etc/cron.d", 1, every),
-    place("/var/spool/cron", 2, |name| waits(name) && name != b"atspool"),
-    place("/var/spool/at", 2, |name| waits(name) && name != b"spool"),
+const TABLES: [FileLocation; 4] = [
+    location("/etc/crontab", 0, any_name),
+    location("/etc/cron.d", 1, any_name),
+    location("/var/spool/cron", 2, |name| is_pending(name) && name != b"atspool"),
+    location("/var/spool/at", 2, |name| is_pending(name) && name != b"spool"),
 ];
 /// The locations of periodic cron and anacron scripts, other distributions' at jobs, and transient systemd timers.
-const SCHEDULES: [FileFolder; 7] = [
-    place("/etc/anacrontab", 0, every),
-    place("/etc/cron.hourly", 1, every),
-    place("/etc/cron.daily", 1, every),
-    place("/etc/cron.weekly", 1, every),
-    place("/etc/cron.monthly", 1, every),
-    place("/var/spool/atjobs", 1, waits),
-    place("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
+const SCHEDULES: [FileLocation; 7] = [
+    location("/etc/anacrontab", 0, any_name),
+    location("/etc/cron.hourly", 1, any_name),
+    location("/etc/cron.daily", 1, any_name),
+    location("/etc/cron.weekly", 1, any_name),
+    location("/etc/cron.monthly", 1, any_name),
+    location("/var/spool/atjobs", 1, is_pending),
+    location("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
 ];
 
 /// The directories that hold at jobs and the output of running ones.
-const AT_JOBS: [&str; 5] =
+const AT_JOB_DIRECTORIES: [&str; 5] =
     ["/var/spool/cron/atjobs", "/var/spool/cron/atspool", "/var/spool/at", "/var/spool/at/spool", "/var/spool/atjobs"];
 
 /// The number of trailing digits in an at job's name that encode its due time.
-const TIME: usize = 8;
+const AT_JOB_TIME_DIGITS: usize = 8;
 /// The length of an at job's file name.
-const NAME: usize = 14;
+const AT_JOB_NAME_LENGTH: usize = 14;
 
 /// Lists the host's crontabs and at jobs.
 pub(super) fn tables() -> io::Result<Vec<ListedFile>> {
@@ -59,29 +59,29 @@ pub(super) fn schedules() -> io::Result<Vec<ListedFile>> {
 }
 
 /// Returns `true` unless a spool file is a running at job or the job counter.
-fn waits(name: &[u8]) -> bool {
+fn is_pending(name: &[u8]) -> bool {
     name != b".SEQ" && !name.starts_with(b"=")
 }
 
 /// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
 /// also covers anacron's timestamps, which baselines from release 0.1.0 include.
-pub(super) fn goes_by_itself(shown: &str) -> bool {
-    ["/run/", "/var/spool/anacron/"].iter().any(|place| shown.starts_with(place)) || has_fired(shown, SystemTime::now())
+pub(super) fn expires_by_itself(shown: &str) -> bool {
+    ["/run/", "/var/spool/anacron/"].iter().any(|location| shown.starts_with(location)) || has_fired(shown, SystemTime::now())
 }
 
 fn has_fired(shown: &str, now: SystemTime) -> bool {
     let path = Path::new(shown.rsplit_once(' ').map_or(shown, |(path, _)| path));
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
+    let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return false;
     };
-    if !AT_JOBS.iter().any(|place| folder == Path::new(place)) {
+    if !AT_JOB_DIRECTORIES.iter().any(|location| directory == Path::new(location)) {
         return false;
     }
-    let runs = name.starts_with('=') || folder.ends_with("atspool") || folder.ends_with("spool/at/spool");
-    let time = name.len().checked_sub(TIME).filter(|_| name.len() == NAME).and_then(|start| name.get(start..));
+    let is_running = name.starts_with('=') || directory.ends_with("atspool") || directory.ends_with("spool/at/spool");
+    let time = name.len().checked_sub(AT_JOB_TIME_DIGITS).filter(|_| name.len() == AT_JOB_NAME_LENGTH).and_then(|start| name.get(start..));
     let minutes = time.and_then(|time| u64::from_str_radix(time, 16).ok());
     let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    runs || minutes.is_some_and(|minutes| minutes * 60 <= since_1970)
+    is_running || minutes.is_some_and(|minutes| minutes * 60 <= since_1970)
 }
 
 #[cfg(test)]
@@ -92,35 +92,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_place_holds_what_changes_by_itself() {
+    fn does_not_list_anacron_timestamps() {
         let places = TABLES.iter().chain(&SCHEDULES);
-        assert!(places.clone().all(|place| !place.path.contains("anacron/")));
-        assert!(places.clone().any(|place| place.path == "/etc/cron.daily"));
-        assert!(places.clone().all(|place| !Path::new("/var/spool/anacron").starts_with(place.path)));
+        assert!(places.clone().all(|location| !location.path.contains("anacron/")));
+        assert!(places.clone().any(|location| location.path == "/etc/cron.daily"));
+        assert!(places.clone().all(|location| !Path::new("/var/spool/anacron").starts_with(location.path)));
     }
 
     /// The file names match those that `at` and `atd` create.
     #[test]
-    fn an_at_job_that_runs_is_no_timer_any_more() {
-        let place = tempfile::tempdir().unwrap();
+    fn does_not_list_running_at_jobs() {
+        let location = tempfile::tempdir().unwrap();
         for name in [".SEQ", "a0000701c0ffee", "=0000601c0ffee"] {
-            fs::write(place.path().join(name), "").unwrap();
+            fs::write(location.path().join(name), "").unwrap();
         }
         let mut found = Vec::new();
-        file_list::look(place.path(), 1, waits, &mut found).unwrap();
+        file_list::collect_files(location.path(), 1, is_pending, &mut found).unwrap();
         assert!(found.len() == 1 && found[0].path.ends_with("a0000701c0ffee"), "{found:?}");
-        let spools = TABLES.iter().filter(|place| place.path.starts_with("/var/spool/"));
-        for (place, output) in spools.zip(["atspool", "spool"]) {
-            assert!(!(place.counts)(output.as_bytes()) && (place.counts)(b"root"), "{place:?}");
+        let spools = TABLES.iter().filter(|location| location.path.starts_with("/var/spool/"));
+        for (location, output) in spools.zip(["atspool", "spool"]) {
+            assert!(!(location.name_filter)(output.as_bytes()) && (location.name_filter)(b"root"), "{location:?}");
         }
     }
 
     #[test]
-    fn an_at_job_goes_when_its_time_has_come_and_not_before() {
+    fn at_job_counts_as_fired_only_once_it_is_due() {
         let time = |minutes: u64| UNIX_EPOCH + Duration::from_secs(minutes * 60);
         let due = 0x01c0_ffee;
-        for folder in ["/var/spool/cron/atjobs", "/var/spool/at"] {
-            let job = format!("{folder}/a0000701c0ffee 0123456789abcdef");
+        for directory in ["/var/spool/cron/atjobs", "/var/spool/at"] {
+            let job = format!("{directory}/a0000701c0ffee 0123456789abcdef");
             assert!(has_fired(&job, time(due)) && !has_fired(&job, time(due - 1)), "{job}");
             assert!(has_fired(&job.replace("/a0", "/=0"), time(0)), "it ran before");
         }
@@ -129,6 +129,6 @@ mod tests {
         {
             assert!(!has_fired(other, time(due)), "{other}");
         }
-        assert!(goes_by_itself("/run/systemd/transient/run-u7.timer x") && !goes_by_itself("/etc/cron.daily/x x"));
+        assert!(expires_by_itself("/run/systemd/transient/run-u7.timer x") && !expires_by_itself("/etc/cron.daily/x x"));
     }
 }

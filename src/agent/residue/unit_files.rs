@@ -16,25 +16,25 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::file_list;
-use super::file_list::{FileFolder, ListedFile, every};
+use super::file_list::{FileLocation, ListedFile, any_name};
 use crate::os::mounts;
 
 /// The locations where operators and package scripts put unit files and links, plus those of SysV init scripts.
-const LISTED: [FileFolder; 7] = [
-    FileFolder { path: "/etc/systemd/system", depth: 2, counts: is_no_snaps },
-    FileFolder { path: "/etc/systemd/user", depth: 2, counts: is_no_snaps },
-    FileFolder { path: "/usr/local/lib/systemd/system", depth: 2, counts: every },
-    FileFolder { path: "/etc/init.d", depth: 1, counts: every },
-    FileFolder { path: "/etc/rc.local", depth: 0, counts: every },
+const LISTED_LOCATIONS: [FileLocation; 7] = [
+    FileLocation { path: "/etc/systemd/system", depth: 2, name_filter: is_not_snap },
+    FileLocation { path: "/etc/systemd/user", depth: 2, name_filter: is_not_snap },
+    FileLocation { path: "/usr/local/lib/systemd/system", depth: 2, name_filter: any_name },
+    FileLocation { path: "/etc/init.d", depth: 1, name_filter: any_name },
+    FileLocation { path: "/etc/rc.local", depth: 0, name_filter: any_name },
     // Red Hat hosts keep the files here. The two paths above are symlinks on such hosts, and are not followed.
-    FileFolder { path: "/etc/rc.d/init.d", depth: 1, counts: every },
-    FileFolder { path: "/etc/rc.d/rc.local", depth: 0, counts: every },
+    FileLocation { path: "/etc/rc.d/init.d", depth: 1, name_filter: any_name },
+    FileLocation { path: "/etc/rc.d/rc.local", depth: 0, name_filter: any_name },
 ];
 /// The directory of a user's own units, relative to the home directory.
-const OF_USER: &str = ".config/systemd/user";
+const USER_UNIT_DIRECTORY: &str = ".config/systemd/user";
 
 /// The directories that may hold a service's persistent unit file, in order of precedence.
-const LASTING: [&str; 7] = [
+const PERSISTENT_UNIT_DIRECTORIES: [&str; 7] = [
     "etc/systemd/system",
     "etc/systemd/system.attached",
     "run/systemd/system",
@@ -45,14 +45,14 @@ const LASTING: [&str; 7] = [
 ];
 /// The directories of unit files that systemd generates, either from other configuration or for services that D-Bus
 /// starts. Transient units that users start have their files here too (see `units`).
-const GENERATED: [&str; 4] =
+const GENERATED_UNIT_DIRECTORIES: [&str; 4] =
     ["run/systemd/generator.early", "run/systemd/generator", "run/systemd/generator.late", "run/systemd/transient"];
 
 /// Lists the unit files and links that do not come from packages. A new one can enable or disable something at boot.
 pub(super) fn all() -> io::Result<Vec<ListedFile>> {
-    let mut found = file_list::all(&LISTED)?;
+    let mut found = file_list::all(&LISTED_LOCATIONS)?;
     if let Some(home) = home() {
-        file_list::look(&home.join(OF_USER), 2, every, &mut found)?;
+        file_list::collect_files(&home.join(USER_UNIT_DIRECTORY), 2, any_name, &mut found)?;
     }
     for file in &mut found {
         if let Some(link) = link(&file.path) {
@@ -70,19 +70,19 @@ fn link(path: &Path) -> Option<String> {
 
 /// Returns `true` unless the file belongs to a snap. The host rewrites those files whenever it updates a snap
 /// automatically.
-fn is_no_snaps(name: &[u8]) -> bool {
+fn is_not_snap(name: &[u8]) -> bool {
     !name.starts_with(b"snap.") && !name.starts_with(b"snap-")
 }
 
 /// Returns the home directory of the agent's user. A service running as root may have no `HOME` set.
 fn home() -> Option<PathBuf> {
-    let told = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
-    told.or_else(|| rustix::process::geteuid().is_root().then(|| PathBuf::from("/root")))
+    let from_env = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
+    from_env.or_else(|| rustix::process::geteuid().is_root().then(|| PathBuf::from("/root")))
 }
 
 /// Returns `true` if this system service's unit file was created or changed after `since`, or has been deleted again.
 /// `root` is the host's root directory.
-pub(super) fn is_brought_since(root: &Path, service: &str, since: SystemTime) -> bool {
+pub(super) fn is_installed_since(root: &Path, service: &str, since: SystemTime) -> bool {
     // An agent in a container may see the host's services but none of their files.
     if !root.join("run/systemd/system").is_dir() {
         return false;
@@ -90,11 +90,11 @@ pub(super) fn is_brought_since(root: &Path, service: &str, since: SystemTime) ->
     // The unit file for `x@1.service` is the template `x@.service`.
     let template = service.split_once('@').map(|(name, _)| format!("{name}@.service"));
     let names = [Some(service.to_owned()), template];
-    let files = |folder: &str| names.iter().flatten().map(|name| root.join(folder).join(name)).collect::<Vec<_>>();
-    let changed = LASTING.iter().flat_map(|folder| files(folder)).find_map(|file| changed_at(&file));
+    let files = |directory: &str| names.iter().flatten().map(|name| root.join(directory).join(name)).collect::<Vec<_>>();
+    let changed = PERSISTENT_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).find_map(|file| changed_at(&file));
     match changed {
         Some(changed) => changed >= since,
-        None => !GENERATED.iter().flat_map(|folder| files(folder)).any(|file| file.is_file()),
+        None => !GENERATED_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).any(|file| file.is_file()),
     }
 }
 
@@ -119,57 +119,57 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_brought_by_whoever_has_made_its_file() {
-        let place = tempfile::tempdir().unwrap();
-        let root = place.path();
+    fn detects_new_services_by_their_unit_files() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = temp_dir.path();
         for path in ["usr/lib/systemd/system/ssh.service", "usr/lib/systemd/system/getty@.service"] {
             file(root, path);
         }
         file(root, "run/systemd/generator.late/old.service");
         file(root, "run/systemd/transient/dbus-:1.3-org.x@0.service");
         let (before, after) = (UNIX_EPOCH, SystemTime::now() + Duration::from_secs(60));
-        let brought = |since| {
-            let is_brought = |service: &&str| is_brought_since(root, service, since);
+        let installed = |since| {
+            let is_installed = |service: &&str| is_installed_since(root, service, since);
             ["ssh.service", "getty@tty1.service", "old.service", "dbus-:1.3-org.x@0.service", "gone.service"]
                 .into_iter()
-                .filter(is_brought)
+                .filter(is_installed)
                 .collect()
         };
-        let none: Vec<&str> = brought(before);
+        let none: Vec<&str> = installed(before);
         assert_eq!(none, [""; 0], "this host has no systemd");
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
-        let (all, some): (Vec<&str>, Vec<&str>) = (brought(before), brought(after));
+        let (all, some): (Vec<&str>, Vec<&str>) = (installed(before), installed(after));
         assert_eq!(all, ["ssh.service", "getty@tty1.service", "gone.service"]);
         assert_eq!(some, ["gone.service"]);
     }
 
     #[test]
-    fn scripts_are_found_where_their_usual_places_are_links() {
-        let place = tempfile::tempdir().unwrap();
-        let root = place.path();
+    fn finds_init_scripts_when_the_usual_paths_are_symlinks() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = temp_dir.path();
         let scripts = ["etc/rc.d/init.d/x", "etc/rc.d/rc.local"];
         scripts.iter().for_each(|script| file(root, script));
         for name in ["init.d", "rc.local"] {
             symlink(Path::new("rc.d").join(name), root.join("etc").join(name)).unwrap();
         }
         let mut found = Vec::new();
-        for listed in LISTED {
+        for listed in LISTED_LOCATIONS {
             let path = root.join(listed.path.trim_start_matches('/'));
-            file_list::look(&path, listed.depth, listed.counts, &mut found).unwrap();
+            file_list::collect_files(&path, listed.depth, listed.name_filter, &mut found).unwrap();
         }
         assert!(scripts.iter().all(|script| found.iter().any(|file| file.path == root.join(script))), "{found:?}");
     }
 
     #[test]
-    fn a_link_that_leads_elsewhere_is_another_one() {
-        let place = tempfile::tempdir().unwrap();
-        let wants = place.path().join("multi-user.target.wants");
+    fn lists_links_with_their_targets_and_skips_snaps() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let wants = temp_dir.path().join("multi-user.target.wants");
         fs::create_dir(&wants).unwrap();
         for name in ["x.service", "snap.x.service", "snap-x-1.mount"] {
             symlink("/usr/lib/systemd/system/x.service", wants.join(name)).unwrap();
         }
         let mut found = Vec::new();
-        file_list::look(place.path(), 2, is_no_snaps, &mut found).unwrap();
+        file_list::collect_files(temp_dir.path(), 2, is_not_snap, &mut found).unwrap();
         assert!(found.len() == 1 && found[0].path.ends_with("x.service"), "{found:?}");
         let line = format!("{}/x.service leads to /usr/lib/systemd/system/x.service", wants.display());
         assert_eq!(link(&found[0].path), Some(line));

@@ -21,24 +21,24 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::ended::EndedTime;
+use super::ended::ExitedCpuTime;
 use crate::os::cgroup::Cgroup;
 use crate::os::{cgroup, kernel, mounts};
 
 /// The directories under /run that hold transient unit files, for the system and for a user.
-const TRANSIENT: [&str; 2] = ["systemd/transient", "user/{uid}/systemd/transient"];
+const TRANSIENT_UNIT_DIRECTORIES: [&str; 2] = ["systemd/transient", "user/{uid}/systemd/transient"];
 
 /// The name prefixes of transient units that still belong to the host: the scopes that snaps move into, and services
 /// that D-Bus starts on demand.
-const HOSTS_OWN: [&str; 2] = ["snap.", "dbus-:"];
+const HOST_TRANSIENT_PREFIXES: [&str; 2] = ["snap.", "dbus-:"];
 
 mod limits {
     /// The maximum number of cgroups to inspect. A typical host has a few hundred.
-    pub(super) const FOLDERS: usize = 20_000;
+    pub(super) const MAX_CGROUPS: usize = 20_000;
     /// The maximum depth of nested slices and container directories.
-    pub(super) const DEPTH: usize = 8;
+    pub(super) const MAX_DEPTH: usize = 8;
     /// The length of a container ID.
-    pub(super) const ID: usize = 64;
+    pub(super) const CONTAINER_ID_LENGTH: usize = 64;
 }
 
 /// The classification of a unit when searching for a job's leftovers.
@@ -47,7 +47,7 @@ pub(crate) enum Kind {
     /// A service that belongs to the host.
     Service,
     /// A container or transient unit that a user requested.
-    Ordered,
+    Requested,
     /// A user's login session.
     Session,
 }
@@ -62,7 +62,7 @@ pub(crate) struct Unit {
 
 /// The paths needed to list the host's units.
 #[derive(Debug, Clone)]
-pub(crate) struct UnitFolders {
+pub(crate) struct UnitPaths {
     /// The mount point of cgroup v2.
     groups: PathBuf,
     /// The runtime directory, normally /run.
@@ -72,7 +72,7 @@ pub(crate) struct UnitFolders {
     uid: u32,
 }
 
-impl UnitFolders {
+impl UnitPaths {
     /// Returns the paths for this host, or `None` if it has no cgroup v2.
     pub(crate) fn of_host() -> io::Result<Option<Self>> {
         let uid = rustix::process::geteuid().as_raw();
@@ -83,21 +83,21 @@ impl UnitFolders {
 
     /// Returns the CPU time of exited units. For root this covers all services and user programs, and otherwise only
     /// this user's.
-    pub(super) fn ended(&self) -> EndedTime {
+    pub(super) fn ended(&self) -> ExitedCpuTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
             uid => vec![format!("user.slice/user-{uid}.slice")],
         };
         slices
             .iter()
-            .map(|slice| EndedTime::in_slice(&self.groups.join(slice)))
-            .fold(EndedTime::default(), EndedTime::plus)
+            .map(|slice| ExitedCpuTime::in_slice(&self.groups.join(slice)))
+            .fold(ExitedCpuTime::default(), ExitedCpuTime::plus)
     }
 
     /// Lists all running units, keyed by cgroup path.
     pub(crate) fn units(&self) -> io::Result<BTreeMap<String, Unit>> {
-        let (mut found, mut open, mut seen) = (BTreeMap::new(), vec![(PathBuf::new(), 0)], 0);
-        while let Some((group, depth)) = open.pop() {
+        let (mut found, mut pending, mut seen) = (BTreeMap::new(), vec![(PathBuf::new(), 0)], 0);
+        while let Some((group, depth)) = pending.pop() {
             let entries = match fs::read_dir(self.groups.join(&group)) {
                 Ok(entries) => entries,
                 // The cgroup was removed, or we may not read it.
@@ -108,20 +108,20 @@ impl UnitFolders {
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 let group = group.join(&name);
                 seen += 1;
-                if seen > limits::FOLDERS || name.starts_with("kubepods") || name.starts_with("remuda-") {
+                if seen > limits::MAX_CGROUPS || name.starts_with("kubepods") || name.starts_with("remuda-") {
                     continue;
                 }
-                let has_own = self.own.as_ref().is_some_and(|own| own.starts_with(&group));
+                let contains_agent = self.own.as_ref().is_some_and(|own| own.starts_with(&group));
                 let own_manager = name == format!("user@{}.service", self.uid);
                 match self.kind(&name) {
-                    Some(kind) if !has_own && !own_manager => {
-                        let place = self.groups.join(&group);
-                        if Cgroup::at(place.clone()).populated().unwrap_or(false) {
-                            found.insert(mounts::shown(&group), Unit { kind, used: used(&place) });
+                    Some(kind) if !contains_agent && !own_manager => {
+                        let path = self.groups.join(&group);
+                        if Cgroup::at(path.clone()).populated().unwrap_or(false) {
+                            found.insert(mounts::shown(&group), Unit { kind, used: used(&path) });
                         }
                     }
                     Some(_) if !own_manager => {}
-                    Some(_) | None if depth < limits::DEPTH => open.push((group, depth + 1)),
+                    Some(_) | None if depth < limits::MAX_DEPTH => pending.push((group, depth + 1)),
                     Some(_) | None => {}
                 }
             }
@@ -132,24 +132,24 @@ impl UnitFolders {
     /// Classifies a cgroup by its name. Returns `None` for one that only contains other cgroups.
     fn kind(&self, name: &str) -> Option<Kind> {
         if container_id(name).is_some() {
-            return Some(Kind::Ordered);
+            return Some(Kind::Requested);
         }
         let is_unit = name.ends_with(".service") || name.ends_with(".scope");
         is_unit.then(|| match () {
             () if name.starts_with("session-") => Kind::Session,
-            () if HOSTS_OWN.iter().any(|own| name.starts_with(own)) => Kind::Service,
-            () if self.is_transient(name) => Kind::Ordered,
+            () if HOST_TRANSIENT_PREFIXES.iter().any(|own| name.starts_with(own)) => Kind::Service,
+            () if self.is_transient(name) => Kind::Requested,
             () => Kind::Service,
         })
     }
 
     fn is_transient(&self, name: &str) -> bool {
-        let folders = TRANSIENT.iter().map(|folder| folder.replace("{uid}", &self.uid.to_string()));
-        folders.map(|folder| self.run.join(folder).join(name)).any(|file| file.is_file())
+        let directories = TRANSIENT_UNIT_DIRECTORIES.iter().map(|directory| directory.replace("{uid}", &self.uid.to_string()));
+        directories.map(|directory| self.run.join(directory).join(name)).any(|file| file.is_file())
     }
 
     #[cfg(test)]
-    pub(crate) fn in_a_test(groups: &Path, run: &Path, own: &str) -> Self {
+    pub(crate) fn for_test(groups: &Path, run: &Path, own: &str) -> Self {
         Self { groups: groups.to_owned(), run: run.to_owned(), own: Some(own.into()), uid: 1000 }
     }
 }
@@ -161,7 +161,7 @@ pub(super) fn container_id(name: &str) -> Option<&str> {
     if let Some(id) = name.strip_prefix("lxc.payload") {
         return Some(id.trim_start_matches('.'));
     }
-    let id = name.get(name.len().checked_sub(limits::ID)?..)?;
+    let id = name.get(name.len().checked_sub(limits::CONTAINER_ID_LENGTH)?..)?;
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(id)
 }
 
@@ -182,9 +182,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_ordered_is_told_from_services_and_people() {
-        let place = tempfile::tempdir().unwrap();
-        let (groups, run) = (place.path().join("groups"), place.path().join("run"));
+    fn distinguishes_requested_units_from_services_and_sessions() {
+        let path = tempfile::tempdir().unwrap();
+        let (groups, run) = (path.path().join("groups"), path.path().join("run"));
         let id = "0123456789abcdef".repeat(4);
         let populated = [
             "system.slice/cron.service",
@@ -213,21 +213,21 @@ mod tests {
             fs::create_dir_all(run.join(file).parent().unwrap()).unwrap();
             fs::write(run.join(file), "[Unit]").unwrap();
         }
-        let places = UnitFolders::in_a_test(&groups, &run, "system.slice/remuda-agent.service");
-        let found = places.units().unwrap();
+        let paths = UnitPaths::for_test(&groups, &run, "system.slice/remuda-agent.service");
+        let found = paths.units().unwrap();
         let of =
             |kind| found.iter().filter(|(_, unit)| unit.kind == kind).map(|(name, _)| &name[..]).collect::<Vec<_>>();
         assert_eq!(of(Kind::Service), ["system.slice/cron.service", "system.slice/dbus-:1.3-org.x@0.service"]);
         assert_eq!(of(Kind::Session), ["user.slice/user-0.slice/session-3.scope"]);
         let ordered = [populated[3], populated[4], populated[2], populated[1], populated[6]];
-        assert_eq!(of(Kind::Ordered), ordered);
+        assert_eq!(of(Kind::Requested), ordered);
         assert!(found.values().all(|unit| unit.used == Some(12)));
     }
 
     #[test]
-    fn this_process_is_in_no_unit_that_is_listed() {
-        let Some(places) = UnitFolders::of_host().unwrap() else { return crate::host::trial::skip("no cgroup v2") };
-        let units = places.units().unwrap();
+    fn does_not_list_the_agents_own_unit() {
+        let Some(paths) = UnitPaths::of_host().unwrap() else { return crate::host::trial::skip("no cgroup v2") };
+        let units = paths.units().unwrap();
         assert_eq!(unit_of(rustix::process::getpid().as_raw_nonzero().get(), &units), None, "{units:?}");
     }
 }

@@ -36,17 +36,17 @@ mod limits {
     use std::time::Duration;
 
     /// The interval for polling a root that is being created or a running command.
-    pub(super) const LOOK: Duration = Duration::from_millis(40);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(40);
     /// The grace period for daemons started by `prepare` to flush their files and exit.
-    pub(super) const GRACE: Duration = Duration::from_secs(10);
+    pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
     /// The timeout for killing all of the builder's processes.
-    pub(super) const ENDING: Duration = Duration::from_secs(30);
+    pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
     /// The timeout for testing a root, including the two minutes allowed for `start`.
-    pub(super) const TRIAL: Duration = Duration::from_secs(180);
+    pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(180);
     /// The number of bytes of `prepare`'s final output to include in a failure message.
-    pub(super) const LAST_WORDS: usize = 300;
+    pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
     /// The maximum size of the log of `prepare`'s output.
-    pub(super) const LOG: u64 = 16 << 20;
+    pub(super) const MAX_LOG_BYTES: u64 = 16 << 20;
 }
 
 /// Builds templates for one pool, until it is cancelled.
@@ -65,7 +65,7 @@ impl Builder {
     /// these settings yet.
     pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
-        let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TRIAL), &self.cancel);
+        let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
         let folder = store::unfinished(&store::folder(&host)?, &store::key(settings));
         store::discard(&folder, &self.roots)?;
         store::begin(&folder)?;
@@ -81,8 +81,8 @@ impl Builder {
 
         // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
-        let bare = RootSettings { start: Vec::new(), ..settings.clone() };
-        self.try_out(&Current { settings: bare.clone(), template: template.clone() }).await?;
+        let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
+        self.test_root(&Current { settings: without_start.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
         if !settings.fetch.is_empty() && (is_first || !Path::new(&settings.from).exists()) {
@@ -101,28 +101,28 @@ impl Builder {
         source::check_base(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
         if !settings.prepare.is_empty() {
-            let (began, current) = (Instant::now(), Current { settings: bare, template: template.clone() });
+            let (started_at, current) = (Instant::now(), Current { settings: without_start, template: template.clone() });
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;
-            template.prepared = Some((began.elapsed(), self.roots.root_ids()?));
+            template.prepared = Some((started_at.elapsed(), self.roots.root_ids()?));
         }
         blocking(move || Ok(template.complete()?)).await
     }
 
     /// Tests a template by creating one root from it and removing it again.
-    pub(super) async fn try_out(&self, current: &Current) -> Result<(), StepError> {
-        let made = async {
+    pub(super) async fn test_root(&self, current: &Current) -> Result<(), StepError> {
+        let result = async {
             let lease = self.next_lease().await?;
             let place = lease::begin(&lease, &lease::spec(&self.roots, current)?)?;
-            let control = Control::new(limits::TRIAL, &self.cancel);
+            let control = Control::new(limits::TEST_TIMEOUT, &self.cancel);
             while lease::is_being_made(&place) {
                 pause(&control).await?;
             }
             Ok(lease::outcome(&place)?)
         };
-        let made = made.await;
-        self.clear().await.and(made)
+        let result = result.await;
+        self.clear().await.and(result)
     }
 
     /// Runs `prepare` as a job, and keeps the files that it wrote as the template's second layer.
@@ -136,20 +136,20 @@ impl Builder {
         supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
         failpoint::hit("agent.template.in_prepare");
         let log = self.roots.kept().join("prepare.log");
-        let (mut output, mut logged, mut words) =
+        let (mut output, mut logged, mut output_tail) =
             (Reader::new(&lease, Stream::Stdout, 0), record::private(&log)?, Vec::new());
-        let how = loop {
+        let failure = loop {
             let state = supervisor::execution_state(&lease)?;
             while let Some(chunk) = output.next(1 << 16)? {
-                if chunk.offset < limits::LOG {
+                if chunk.offset < limits::MAX_LOG_BYTES {
                     logged.write_all(&chunk.data)?;
                 }
-                words.extend(chunk.data);
-                words.drain(..words.len().saturating_sub(limits::LAST_WORDS));
+                output_tail.extend(chunk.data);
+                output_tail.drain(..output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES));
             }
             match state {
                 ExecutionState::Ended(exit) if (exit.code, exit.signal) == (0, 0) => {
-                    processes::stop_lease(&lease, limits::GRACE, &self.cancel)
+                    processes::stop_lease(&lease, limits::STOP_GRACE_PERIOD, &self.cancel)
                         .await?
                         .then_some(())
                         .ok_or(StepError::TimedOut)?;
@@ -166,8 +166,8 @@ impl Builder {
                 },
             }
         };
-        let words = String::from_utf8_lossy(&words);
-        Err(io::Error::other(format!("root.prepare {how}: {} (see {})", words.trim(), log.display())).into())
+        let output_tail = String::from_utf8_lossy(&output_tail);
+        Err(io::Error::other(format!("root.prepare {failure}: {} (see {})", output_tail.trim(), log.display())).into())
     }
 
     /// Runs a command on the host, in the same way as a hook.
@@ -179,10 +179,10 @@ impl Builder {
         control: &Control,
     ) -> Result<(), StepError> {
         let target = Target { roots: self.roots.clone(), run: self.next_lease().await?.epoch(), job: String::new() };
-        let ended = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
-        match ended.status {
+        let result = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
+        match result.status {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", ended.output)).into()),
+            Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", result.output)).into()),
             None => Err(control.check().err().unwrap_or(StepError::TimedOut)),
         }
     }
@@ -200,7 +200,7 @@ impl Builder {
         let roots = self.roots.clone();
         blocking(move || {
             let scope = Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
-            let control = Control::new(limits::ENDING, &CancellationToken::new());
+            let control = Control::new(limits::KILL_TIMEOUT, &CancellationToken::new());
             processes::stop(&scope, Duration::ZERO, &control, &mut Tally::default())?;
             for epoch in roots.epochs()? {
                 store::discard(&roots.lease(epoch).folder(), &roots)?;
@@ -213,7 +213,7 @@ impl Builder {
 
 async fn pause(control: &Control) -> Result<(), StepError> {
     control.check()?;
-    tokio::time::sleep(limits::LOOK).await;
+    tokio::time::sleep(limits::POLL_INTERVAL).await;
     Ok(())
 }
 

@@ -38,15 +38,15 @@ mod limits {
 
     /// The time between refresh rounds. Each round inspects every file of the source, and rebuilds the template if the
     /// last attempt failed.
-    pub(super) const ROUNDS: Duration = Duration::from_secs(300);
+    pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
     /// How long a cleaning run waits for a root with changed settings. Most changes need no new template and finish
     /// within this time.
-    pub(super) const CHANGE: Duration = Duration::from_secs(3);
+    pub(super) const SETTINGS_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
     /// The delay between attempts to lock a template key.
-    pub(super) const LOCK: Duration = Duration::from_millis(50);
+    pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
     /// The age at which a root's status is reported again. This is half the time for which the registry keeps a
     /// receipt.
-    pub(super) const TOLD: Duration = Duration::from_secs(12 * 3600);
+    pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
 }
 
 /// Manages the templates of all of an agent's pools.
@@ -54,7 +54,7 @@ pub(crate) struct Templates {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, Pool>>,
     /// Wakes the task that deletes directories that were set aside.
-    deletes: Arc<Notify>,
+    deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -66,14 +66,14 @@ struct Pool {
     keeper: Option<Keeper>,
     status: watch::Sender<Status>,
     /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    task_lock: Arc<tokio::sync::Mutex<()>>,
     /// The root status in each worker's last receipt, and the time at which it was reported.
-    told: BTreeMap<String, (String, Instant)>,
+    reported: BTreeMap<String, (String, Instant)>,
 }
 
 struct Keeper {
     settings: RootSettings,
-    asked: Arc<Notify>,
+    refresh_requested: Arc<Notify>,
     cancel: CancellationToken,
 }
 
@@ -82,7 +82,7 @@ struct Status {
     /// The template that jobs get. It has passed a test since the agent started.
     current: Option<Arc<Current>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
-    is_making: bool,
+    is_building: bool,
     /// The error from the last round, if it failed.
     failure: Option<String>,
     /// The source's stamp at the start of the last round.
@@ -92,12 +92,12 @@ struct Status {
 impl Templates {
     pub(crate) fn new(
         host: &Arc<Host>,
-        deletes: &Arc<Notify>,
+        deletion_trigger: &Arc<Notify>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let (host, deletes, tasks, stop) = (Arc::clone(host), Arc::clone(deletes), tasks.clone(), stop.clone());
-        Arc::new(Self { host, pools: Mutex::default(), deletes, tasks, stop })
+        let (host, deletion_trigger, tasks, stop) = (Arc::clone(host), Arc::clone(deletion_trigger), tasks.clone(), stop.clone());
+        Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
     /// Applies a pool's root settings, unless a newer generation is already known.
@@ -118,23 +118,23 @@ impl Templates {
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
         known.status.send_modify(|status| {
             status.current.take_if(|_| settings.is_none());
-            (status.is_making, status.failure) = (true, None);
+            (status.is_building, status.failure) = (true, None);
         });
-        let (asked, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
+        let (refresh_requested, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
         known.keeper =
-            settings.map(|it| Keeper { settings: it.clone(), asked: Arc::clone(&asked), cancel: cancel.clone() });
+            settings.map(|it| Keeper { settings: it.clone(), refresh_requested: Arc::clone(&refresh_requested), cancel: cancel.clone() });
         let (this, pool, settings) = (Arc::clone(self), pool.to_owned(), settings.cloned());
-        let (turn, status) = (Arc::clone(&known.turn), known.status.clone());
+        let (task_lock, status) = (Arc::clone(&known.task_lock), known.status.clone());
         self.tasks.spawn(async move {
-            let _turn = turn.lock().await;
+            let _task_guard = task_lock.lock().await;
             if let Some(settings) = settings {
                 while !cancel.is_cancelled() {
-                    this.round(&pool, &settings, &status, &cancel).await;
-                    this.tidy(None).await;
-                    let _ = cancel.run_until_cancelled(tokio::time::timeout(limits::ROUNDS, asked.notified())).await;
+                    this.refresh(&pool, &settings, &status, &cancel).await;
+                    this.release_unused(None).await;
+                    let _ = cancel.run_until_cancelled(tokio::time::timeout(limits::REFRESH_INTERVAL, refresh_requested.notified())).await;
                 }
             } else {
-                this.tidy(Some(&pool)).await;
+                this.release_unused(Some(&pool)).await;
             }
         });
     }
@@ -157,31 +157,31 @@ impl Templates {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
-            if !now.is_making && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
-                pool.status.send_modify(|status| status.is_making |= status.current.is_none());
-                keeper.asked.notify_one();
+            if !now.is_building && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
+                pool.status.send_modify(|status| status.is_building |= status.current.is_none());
+                keeper.refresh_requested.notify_one();
             }
-            let is_changed = !pool.told.get(roots.worker()).is_some_and(|(told, _)| told.ends_with(MAKING));
+            let is_changed = !pool.reported.get(roots.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
         if is_changed {
-            let _ = tokio::time::timeout(limits::CHANGE, status.wait_for(|status| !status.is_making)).await;
+            let _ = tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building)).await;
         }
-        let settled = status.wait_for(|status| status.current.is_some() || !status.is_making);
+        let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
         let status = match control.token().run_until_cancelled(tokio::time::timeout(control.left(), settled)).await {
             None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
             Some(Err(_)) => return Err(StepError::TimedOut),
             Some(Ok(Ok(status))) => status.clone(),
         };
-        let Some(words) = status.words() else { return Ok(Err(status.failure.unwrap_or_default())) };
+        let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
         if let Err(error) = roots.root_ids() {
             return Ok(Err(error.to_string()));
         }
         if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
-            pool.told.insert(roots.worker().to_owned(), (words.clone(), Instant::now()));
+            pool.reported.insert(roots.worker().to_owned(), (description.clone(), Instant::now()));
         }
-        Ok(Ok(words))
+        Ok(Ok(description))
     }
 
     /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
@@ -201,17 +201,17 @@ impl Templates {
         let mut outdated = Vec::new();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
             let status = pool.status.borrow();
-            let words = status.words();
-            if words.is_some() || status.failure.is_some() {
+            let description = status.description();
+            if description.is_some() || status.failure.is_some() {
                 let is_old =
-                    |(told, at): &(String, Instant)| Some(told) != words.as_ref() || at.elapsed() > limits::TOLD;
-                outdated.extend(pool.told.iter().filter(|(_, told)| is_old(told)).map(|(worker, _)| worker.clone()));
+                    |(reported, at): &(String, Instant)| Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE;
+                outdated.extend(pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()));
             }
         }
         outdated
     }
 
-    async fn round(
+    async fn refresh(
         &self,
         pool: &str,
         settings: &RootSettings,
@@ -232,14 +232,14 @@ impl Templates {
         if let Some(failure) = &failure {
             tracing::warn!(pool, failure, "cannot build the pool's fresh root");
         }
-        status.send_modify(|status| (status.is_making, status.failure) = (false, failure));
+        status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
     }
 
     /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
     /// deletion of unused templates.
-    async fn tidy(&self, without_root: Option<&str>) {
+    async fn release_unused(&self, without_root: Option<&str>) {
         let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
-        let tidied = async {
+        let released = async {
             let workers = host.others("")?;
             let has_root =
                 |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
@@ -252,10 +252,10 @@ impl Templates {
             }
             Ok::<_, StepError>(())
         };
-        if let Err(error) = tidied.await {
+        if let Err(error) = released.await {
             tracing::warn!(%error, "cannot delete the templates that nothing uses");
         }
-        self.deletes.notify_one();
+        self.deletion_trigger.notify_one();
     }
 
     /// Stops the pool's builder and drops its hold on the pool's template.
@@ -271,16 +271,16 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     let host = Arc::clone(builder.roots.host());
     host.settle()?;
     lease::check_host(&builder.roots)?;
-    let mut refused = None;
+    let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = Current::load(&builder.roots)
     {
-        match builder.try_out(&stored).await {
+        match builder.test_root(&stored).await {
             Ok(()) => status.send_modify(|status| {
-                status.is_making = stored.settings != *settings;
+                status.is_building = stored.settings != *settings;
                 status.current = Some(Arc::new(stored));
             }),
-            Err(error) => refused = Some((stored, error)),
+            Err(error) => failed_test = Some((stored, error)),
         }
     }
     let (folder, key) = (store::folder(&host)?, store::key(settings));
@@ -290,7 +290,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
             Some(lock) => break lock,
             None => control.check()?,
         }
-        tokio::time::sleep(limits::LOCK).await;
+        tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
     let newest = store::newest(&folder, &key);
     // If the source has disappeared, keep its template, unless the source can be fetched again.
@@ -306,7 +306,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     let template = match newest {
         Some(newest) if is_fresh => newest,
         newest => {
-            status.send_modify(|status| status.is_making = true);
+            status.send_modify(|status| status.is_building = true);
             let template = builder.make(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
             // Update the stamp, since `fetch` may have changed the source.
@@ -316,13 +316,13 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     };
     let wanted = Current { settings: settings.clone(), template };
     if status.borrow().current.as_deref() != Some(&wanted) {
-        match refused {
+        match failed_test {
             Some((stored, error)) if stored == wanted => return Err(error),
-            _ => builder.try_out(&wanted).await?,
+            _ => builder.test_root(&wanted).await?,
         }
         wanted.save(&builder.roots)?;
         status.send_modify(|status| {
-            (status.current, status.is_making, status.failure) = (Some(Arc::new(wanted)), false, None)
+            (status.current, status.is_building, status.failure) = (Some(Arc::new(wanted)), false, None)
         });
     }
     Ok(())
@@ -330,7 +330,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
 
 impl Status {
     /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
-    fn words(&self) -> Option<String> {
+    fn description(&self) -> Option<String> {
         let Current { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
@@ -340,7 +340,7 @@ impl Status {
         // workers.
         let next = match &self.failure {
             Some(failure) => format!("{FAILED}{failure}"),
-            None if self.is_making => MAKING.to_owned(),
+            None if self.is_building => MAKING.to_owned(),
             None => String::new(),
         };
         Some(format!("{} as of {made}{prepared}; {network} network{next}", settings.from))

@@ -29,18 +29,18 @@ use crate::sandbox::{HelperTask, user_names};
 use crate::{failpoint, supervisor};
 
 /// A search path for the root user that works on every distribution.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Checks, without creating one, that this host supports fresh roots. The error says what is missing.
 pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
-    let has = roots.host().capabilities();
+    let capabilities = roots.host().capabilities();
     Err(io::Error::other(match () {
-        () if !has.root => "a fresh root needs an agent that runs as root",
-        () if !has.own_uid || !has.namespaces => {
+        () if !capabilities.root => "a fresh root needs an agent that runs as root",
+        () if !capabilities.own_uid || !capabilities.namespaces => {
             "a fresh root needs containment = \"strongest\", and an agent that runs on the host itself"
         }
-        () if has.cgroup.is_none() => "a fresh root needs cgroup v2, and cgroup = \"auto\"",
-        () if !has.cgroup_kill || !has.openat2 => "a fresh root needs Linux 5.19",
+        () if capabilities.cgroup.is_none() => "a fresh root needs cgroup v2, and cgroup = \"auto\"",
+        () if !capabilities.cgroup_kill || !capabilities.openat2 => "a fresh root needs Linux 5.19",
         () => return Ok(()),
     }))
 }
@@ -50,21 +50,21 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     check_host(roots)?;
     let (host, worker) = (roots.host(), roots.worker());
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
-    for folder in &show {
-        let named =
-            |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", folder.display()));
-        source::refuse_own("root.show", &fs::canonicalize(folder.join(".")).map_err(named)?, host)?;
+    for directory in &show {
+        let with_context =
+            |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", directory.display()));
+        source::refuse_own("root.show", &fs::canonicalize(directory.join(".")).map_err(with_context)?, host)?;
     }
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
     let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::path_for_others(&own));
-    for folder in own.iter().flat_map(|own| own.split(':')).chain(PATH.split(':')) {
-        if folder.starts_with('/') && !path.iter().any(|known| known == folder) {
-            path.push(folder.to_owned());
+    for directory in own.iter().flat_map(|own| own.split(':')).chain(DEFAULT_PATH.split(':')) {
+        if directory.starts_with('/') && !path.iter().any(|known| known == directory) {
+            path.push(directory.to_owned());
         }
     }
-    let usual = [
+    let defaults = [
         ("PATH", path.join(":").as_str()),
         ("HOME", HOME),
         ("USER", "root"),
@@ -77,7 +77,7 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let given = host.job_defaults().env(worker).into_iter().filter(|(name, _)| !is_reserved_variable(name));
-    let env: BTreeMap<_, _> = usual.into_iter().chain(given).chain(host.job_defaults().about(worker)).collect();
+    let env: BTreeMap<_, _> = defaults.into_iter().chain(given).chain(host.job_defaults().about(worker)).collect();
     Ok(RootSpec {
         template: template.folder.clone(),
         prepared_by: template.prepared.map(|(_, ids)| ids),
@@ -97,59 +97,59 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
 }
 
 /// Starts creating the root for a free worker's next lease, after the cleaning run with the token `run`.
-pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, folders: Vec<PathBuf>) -> io::Result<()> {
-    let further = folders.into_iter().filter(|folder| folder.is_dir()).collect();
+pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, directories: Vec<PathBuf>) -> io::Result<()> {
+    let further = directories.into_iter().filter(|directory| directory.is_dir()).collect();
     begin(&roots.lease(run), &RootSpec { further, ..spec(roots, current)? }).map(drop)
 }
 
 /// Assigns a root to a lease, although the root may not be ready yet. Safe to retry after a failure or crash, until the
 /// lease's first command starts.
-pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, folders: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
+pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, directories: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
     let roots = lease.roots();
-    let spec = RootSpec { further: supervisor::give_folders(roots, folders, Some(spec.ids))?, ..spec };
-    let mut fitting = None;
+    let spec = RootSpec { further: supervisor::give_folders(roots, directories, Some(spec.ids))?, ..spec };
+    let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
-        let folder = folder_of(&token);
-        let is_same = record::read::<RootSpec>(&folder.join(SPEC)).is_ok_and(|made| made.as_ref() == Some(&spec));
-        if fitting.is_none() && is_same && (is_being_made(&folder) || outcome(&folder).is_ok()) {
-            fitting = Some(token);
-        } else if folder.exists() {
+        let directory = root_directory(&token);
+        let is_same = record::read::<RootSpec>(&directory.join(SPEC)).is_ok_and(|made| made.as_ref() == Some(&spec));
+        if reusable.is_none() && is_same && (is_being_made(&directory) || outcome(&directory).is_ok()) {
+            reusable = Some(token);
+        } else if directory.exists() {
             discard(&token)?;
         }
     }
-    let token = fitting.map_or_else(|| begin(lease, &spec).map(|_| lease.clone()), Ok)?;
+    let token = reusable.map_or_else(|| begin(lease, &spec).map(|_| lease.clone()), Ok)?;
     let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
-    let (folder, outcome) = (folder_of(&token), outcome_file(&lease.work()));
-    Ok(RootPlace { folder, group, spec, lease: lease.folder(), outcome, has_caches })
+    let (directory, outcome) = (root_directory(&token), outcome_file(&lease.work()));
+    Ok(RootPlace { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
 /// Starts the helper process that creates a root, and returns the root's directory.
 pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
-    let (folder, group) = (folder_of(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
-    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-    store::hold(&spec.template, &folder.join("template"))?;
-    record::write_unsynced(&folder.join(SPEC), spec)?;
-    let lock = record::private(&folder.join(LOCK))?;
+    let (directory, group) = (root_directory(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    store::hold(&spec.template, &directory.join("template"))?;
+    record::write_unsynced(&directory.join(SPEC), spec)?;
+    let lock = record::private(&directory.join(LOCK))?;
     lock.lock()?;
     // Create the cgroup here, so that a helper that starts after cleaning has removed it exits.
     group.child(ROOT).create()?;
     failpoint::hit("agent.root.before_maker");
-    let task = HelperTask::MakeRoot { folder: folder.clone(), group: group.path().to_owned() };
+    let task = HelperTask::MakeRoot { folder: directory.clone(), group: group.path().to_owned() };
     let mut command = tokio::process::Command::from(token.roots().host().launcher().command(&task)?);
     command.env(MARK, token.mark()).current_dir("/").stdin(lock).stdout(Stdio::null()).stderr(Stdio::null());
     orphans::spawn(|| command.spawn(), |child| child.id())?;
-    Ok(folder)
+    Ok(directory)
 }
 
 /// Returns `true` if the root in this directory is still being created.
-pub(super) fn is_being_made(folder: &Path) -> bool {
-    let is_held = File::open(folder.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_err());
-    is_held && Made::read(folder).is_none()
+pub(super) fn is_being_made(directory: &Path) -> bool {
+    let is_held = File::open(directory.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_err());
+    is_held && Made::read(directory).is_none()
 }
 
 /// Checks that the root in this directory is alive. The error says why it is not.
-pub(super) fn outcome(folder: &Path) -> io::Result<()> {
-    match Made::read(folder) {
+pub(super) fn outcome(directory: &Path) -> io::Result<()> {
+    match Made::read(directory) {
         Some(Made::Failed(why)) => Err(io::Error::other(why)),
         Some(made) if made.living().is_some() => Ok(()),
         Some(_) | None => Err(io::Error::other("the process that was creating the fresh root was killed")),
@@ -158,7 +158,7 @@ pub(super) fn outcome(folder: &Path) -> io::Result<()> {
 
 /// Returns `true` if creating a root for this worker has failed since it was last cleaned.
 pub(crate) fn has_failed(roots: &Roots) -> bool {
-    let failed = |token: &u64| matches!(Made::read(&folder_of(&roots.lease(*token))), Some(Made::Failed(_)));
+    let failed = |token: &u64| matches!(Made::read(&root_directory(&roots.lease(*token))), Some(Made::Failed(_)));
     roots.epochs().unwrap_or_default().iter().any(failed)
 }
 
@@ -171,7 +171,7 @@ pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
             return Ok(());
         }
     }
-    for token in tokens.iter().filter(|token| folder_of(token).exists()) {
+    for token in tokens.iter().filter(|token| root_directory(token).exists()) {
         discard(token)?;
         // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.
         let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
@@ -181,22 +181,22 @@ pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
 
 /// Kills the processes of an unused root and sets its directory aside for deletion.
 fn discard(token: &LeasePaths) -> io::Result<()> {
-    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+    const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
     if let Some(group) = token.group() {
-        let began = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         for part in [ROOT, "job"].map(|name| group.child(name)) {
             while part.populated()? || part.remove().is_err() {
                 part.kill(true)?;
-                if began.elapsed() > PATIENCE {
+                if started_at.elapsed() > KILL_TIMEOUT {
                     return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out killing an unused fresh root"));
                 }
-                std::thread::sleep(PATIENCE / 5000);
+                std::thread::sleep(KILL_TIMEOUT / 5000);
             }
         }
     }
-    store::discard(&folder_of(token), token.roots())
+    store::discard(&root_directory(token), token.roots())
 }
 
-fn folder_of(token: &LeasePaths) -> PathBuf {
+fn root_directory(token: &LeasePaths) -> PathBuf {
     token.folder().join(ROOT)
 }

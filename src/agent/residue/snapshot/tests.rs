@@ -79,7 +79,7 @@ fn a_step_of_its_own_kind_looks_at_no_more() {
     assert!(wanted.objects && wanted.sockets && wanted.everything);
     let ipc = wanted.of_kind(Kind::Ipc);
     assert!(ipc.objects && !ipc.sockets && !ipc.everything);
-    assert!(SnapshotScope::by(&CleaningPlan::default()).is_nothing());
+    assert!(SnapshotScope::by(&CleaningPlan::default()).is_empty());
 }
 
 #[test]
