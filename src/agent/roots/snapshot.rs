@@ -1,21 +1,22 @@
-//! A snapshot of a system's files: of the host's own, or of a folder.
+//! Takes a snapshot of the host's system files, or of a source directory, as the base of a template.
 //!
-//! An overlay over files that change shows a mixture of old and new. And the root of a fresh root may read all of its template, so that
-//! of the host has only what every user may read.
+//! A snapshot is needed because an overlay over changing files shows a mix of old and new. The root user of a fresh
+//! root can read its entire template, so a host snapshot only includes world-readable files.
 //!
-//! | of the host | is |
+//! | Host files | In the snapshot |
 //! |---|---|
-//! | what packages own; in /etc, /opt, /var and /usr/local only their large programs and archives | hard links: updates replace these |
-//! | all else in /etc, /opt and /usr | copied: people overwrite it in place, and may close it and write a password there |
-//! | /var | folders, and the package managers' files |
+//! | owned by packages (in /etc, /opt, /var and /usr/local, only large programs and archives) | hard-linked, since updates replace them |
+//! | everything else in /etc, /opt and /usr | copied, since people edit them in place and may later restrict one and add a password |
+//! | /var | only directories and the package managers' files |
 //! | /home, /root, /srv, other mounts | empty |
 //!
-//! A directory source is copied entirely. Copies use `copy_file_range`, which makes reflinks on file systems that have them.
+//! A directory source is copied entirely. Copies use `copy_file_range`, which makes reflinks on file systems that have
+//! them.
 //!
-//! Invariants
-//! * No link is followed, and a file is judged by what was opened: the owner of a folder may swap what is in it.
+//! # Invariants
 //!
-//! Never here: when a snapshot is made.
+//! * No symlink is followed, and each file is checked after it is opened, because a directory's owner can swap its
+//!   entries.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, OsStr};
@@ -33,10 +34,10 @@ use crate::os::{open, packages};
 use crate::processes::{Control, StepError};
 use crate::transfer::copy_content;
 
-/// At the host's top: what is taken, and what is there but empty.
+/// The host's top-level directories whose contents are included in a snapshot.
 const TAKEN: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
 const EMPTY: [&str; 6] = ["boot", "home", "media", "mnt", "root", "srv"];
-/// What of /var installing a package takes. The rest is the host's own data, and may be huge.
+/// The parts of /var that are needed to install packages. The rest is the host's own data, and may be huge.
 const OF_VAR: [&str; 16] = [
     "cache/debconf",
     "lib/alternatives",
@@ -55,31 +56,32 @@ const OF_VAR: [&str; 16] = [
     "lib/ucf",
     "lib/xml-core",
 ];
-/// Files that change by themselves, and are no reason for a new snapshot.
+/// The names of files that change on their own and should not trigger a new snapshot.
 const RESTLESS: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
-/// Closed files that `su` and `sudo` need. They are written anew.
+/// Restricted files that `su` and `sudo` need. The snapshot gets generated replacements.
 const REWRITTEN: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
-/// What programs, libraries and archives begin with.
+/// The magic numbers of programs, libraries and archives.
 const MAGIC: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
 const LARGE: i64 = 1 << 20;
-/// Folders within each other, of which each is open twice.
+/// The maximum directory depth. Each level holds two open descriptors.
 const DEPTH: usize = 200;
 
-/// A system to look at.
+/// A directory tree to snapshot: the host's system or a source directory.
 pub(super) struct System {
     top: PathBuf,
-    /// What its packages own, if it is a host.
+    /// The files that packages own, or `None` if the source is a plain directory.
     host: Option<packages::Owned>,
-    /// Folders that are left out, by device and inode: the agent's own.
+    /// The device and inode numbers of the agent's own directories, which are excluded.
     spared: Vec<(u64, u64)>,
 }
 
-/// What a walk has seen.
+/// The results of walking a source.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// Changes with what a job would notice; of a host only in /etc, /usr and near the top of /opt, where no service writes.
+    /// A hash that changes with anything that a job would notice. For a host it only covers /etc, /usr and the top of
+    /// /opt, where services do not write.
     pub(super) fingerprint: u64,
-    /// What of a host was left out since it is closed to others.
+    /// The host paths that were excluded because they are not world-readable.
     pub(super) closed: Vec<PathBuf>,
 }
 
@@ -94,7 +96,7 @@ impl System {
         Self { top: top.to_owned(), host: None, spared: Vec::new() }
     }
 
-    /// Looks at all of it; with a folder that is not there yet, makes the snapshot in that.
+    /// Walks the whole source. If `into` is given, also creates that directory and writes the snapshot there.
     pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<Seen, StepError> {
         let from = folder(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| folder(CWD, into))).transpose()?;
@@ -118,7 +120,7 @@ struct Walk<'a> {
     copies: HashMap<(u64, u64), PathBuf>,
 }
 
-/// A folder of the system, and that of the snapshot if one is made.
+/// A source directory, and the matching directory of the snapshot if one is being made.
 type Folders<'a> = (&'a OwnedFd, Option<&'a OwnedFd>);
 
 impl Walk<'_> {
@@ -132,7 +134,7 @@ impl Walk<'_> {
                 continue;
             }
             match self.entry((from, to), name, &path, device) {
-                // It went while the folder was read.
+                // The entry was deleted while we were reading the directory.
                 Err(StepError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(StepError::Io(error)) if error.raw_os_error().is_some() => {
                     let path = self.system.top.join(path);
@@ -196,7 +198,7 @@ impl Walk<'_> {
         };
         let is_edited = ["etc", "opt", "var", "usr/local"].iter().any(|top| path.starts_with(top));
         let is_packaged = self.system.host.as_ref().is_some_and(|owned| owned.has(path));
-        // Some programs, such as `sudo` of Red Hat, can be run and not read.
+        // Some programs, such as Red Hat's `sudo`, are executable but not readable.
         let is_system_program = || is_packaged && !is_edited && found.st_mode & 0o111 != 0 && is_binary();
         let is_open = self.is_open(found.st_mode, 0o004) || is_system_program();
         if !is_open || FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
@@ -207,7 +209,7 @@ impl Walk<'_> {
         let Some(to) = to else { return Ok(()) };
         if is_packaged && (!is_edited || (found.st_size >= LARGE && is_binary())) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
-                // On another file system, or immutable.
+                // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
                 linked => return Ok(linked?),
             }
@@ -240,7 +242,8 @@ impl Walk<'_> {
         }
     }
 
-    /// `is_here`: it is on the file system of the folder above.
+    /// Returns `true` if the walk should descend into this directory. `is_same_device` says whether it is on its
+    /// parent's file system.
     fn is_entered(&self, path: &Path, is_here: bool) -> bool {
         let is_any = |folders: &[&str]| self.system.host.is_some() && folders.iter().any(|it| path == Path::new(it));
         let is_system = is_any(&TAKEN) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
@@ -253,13 +256,13 @@ impl Walk<'_> {
         if self.system.host.is_some() && (is_restless || is_deep || path.starts_with("var")) {
             return;
         }
-        // Not the time of the inode's last change, which a new hard link sets.
+        // Do not hash the ctime, because creating a hard link changes it.
         let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
         let is_dated = !(is_folder || (self.system.host.is_some() && path.starts_with("opt")));
         let content = is_dated.then_some((found.st_size, found.st_mtime, found.st_mtime_nsec));
         let mut hasher = std::hash::DefaultHasher::new();
         std::hash::Hash::hash(&(path, found.st_mode, found.st_uid, found.st_gid, content), &mut hasher);
-        // In whichever order the entries come.
+        // Add the hashes, so that the order of the entries does not matter.
         self.seen.fingerprint = self.seen.fingerprint.wrapping_add(std::hash::Hasher::finish(&hasher));
     }
 }
@@ -288,7 +291,7 @@ fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) ->
     Ok(())
 }
 
-/// Gives a file or folder the owner, mode and time of another.
+/// Sets a file's or directory's owner, mode and timestamps from `found`.
 fn make_like(made: &OwnedFd, found: &Stat) -> io::Result<()> {
     fchown(made, Some(found.st_uid), Some(found.st_gid))?;
     rustix::fs::fchmod(made, Mode::from_raw_mode(found.st_mode))?;
@@ -296,7 +299,7 @@ fn make_like(made: &OwnedFd, found: &Stat) -> io::Result<()> {
     Ok(rustix::fs::futimens(made, &Timestamps { last_access: time, last_modification: time })?)
 }
 
-/// Writes what `su`, `sudo` and `useradd` need, without anybody's password or rights.
+/// Generates the files that `su`, `sudo` and `useradd` need, without the host's passwords or sudo rules.
 fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
     let Some(etc) = open::open_folder(&snapshot.join("etc"), true)? else { return Ok(()) };
     let etc = PathBuf::from(open::proc_path(etc.as_fd()));
@@ -309,7 +312,7 @@ fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
         "root ALL=(ALL:ALL) ALL\n%sudo ALL=(ALL:ALL) ALL\n%wheel ALL=(ALL:ALL) ALL\n#includedir /etc/sudoers.d\n";
     let mut files =
         vec![("shadow", lines("passwd", "*:19000:0:99999:7:::"), shadow), ("gshadow", lines("group", "*::"), shadow)];
-    // Else the package would find another's file in the place of its own, and ask.
+    // Write `sudoers` only if sudo is installed. Otherwise, installing it later would prompt about the existing file.
     files.extend(etc.join("sudoers.d").exists().then(|| ("sudoers", sudoers.to_owned(), None)));
     for (name, text, group) in files.into_iter().filter(|(name, ..)| etc.join(name).symlink_metadata().is_err()) {
         let mode = if name == "sudoers" { 0o440 } else { 0o640 };
@@ -321,7 +324,8 @@ fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes out of a snapshot what the host has closed since. Jobs go on getting it until a new one is complete, which may be never.
+/// Removes files from an existing snapshot that the host has since restricted. Jobs keep using that snapshot until a
+/// new one is complete, which may never happen.
 pub(super) fn withdraw(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
     for path in closed.iter().filter(|path| !REWRITTEN.iter().any(|rewritten| *path == Path::new(rewritten))) {
         let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { continue };

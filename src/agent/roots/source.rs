@@ -1,8 +1,8 @@
-//! What `root.from` names on this host: the host's system, a folder, an archive or an image; and how it becomes a template's base.
+//! Resolves `root.from` to the host's system, a directory, an archive or an image, and turns it into a template's base
+//! layer.
 //!
-//! Every kind ends as a folder beside the agent's state. So a source may lie on any file system, and may be replaced while jobs run.
-//!
-//! Never here: `fetch` and `prepare`, see `builder`.
+//! Every kind of source ends up as a directory in the agent's state directory. A source can therefore be on any file
+//! system, and can be replaced while jobs run.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,10 +19,10 @@ use crate::os::packages;
 use crate::processes::{Control, StepError};
 use crate::sandbox::root::BASE;
 
-/// Between two looks at whether the package manager is done.
+/// The interval for checking whether the package manager has finished.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// A source that is there.
+/// An existing source for a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Host,
@@ -31,7 +31,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The source of `root.from`; an error says why it can be none.
+    /// Resolves the value of `root.from`. Fails if it is missing or not allowed.
     pub(super) fn at(from: &str, host: &Host) -> io::Result<Self> {
         if from == HOST {
             return Ok(Self::Host);
@@ -45,7 +45,7 @@ impl Source {
         Ok(Self::Folder(path))
     }
 
-    /// What changes with a source as it mostly does, and takes no time to find out.
+    /// Returns a cheap change indicator for a source. It catches the usual changes, but not all of them.
     pub(super) fn stamp(from: &str) -> String {
         if from == HOST {
             return packages::stamp(Path::new("/"));
@@ -55,7 +55,8 @@ impl Source {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
     }
 
-    /// What changes with all that counts of it. With a folder that is not there yet, a snapshot is made in that; not of a file.
+    /// Returns a fingerprint of everything relevant in the source. If `into` is given and the source is not a file,
+    /// also creates that directory and writes a snapshot there.
     pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &Control) -> Result<String, StepError> {
         let templates = store::folder(host)?;
         let top = match self {
@@ -64,7 +65,7 @@ impl Source {
             Self::Host => Path::new("/"),
         };
         loop {
-            // Half of an installation makes the job's own fail.
+            // A snapshot of a half-finished installation would make the job's own installations fail.
             while into.is_some() && packages::is_installing(top) {
                 control.pause(LOOK)?;
             }
@@ -88,7 +89,7 @@ impl Source {
     }
 }
 
-/// Refuses a folder that has the agent's own in it or lies in that, under whichever name: `/` is one.
+/// Rejects a directory that contains the agent's state directory or is inside it, under any path. That includes `/`.
 pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let holds = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
@@ -100,7 +101,7 @@ pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Resul
     Ok(())
 }
 
-/// The command that unpacks an archive or an image into a folder.
+/// Returns the command that unpacks an archive or image into a directory.
 pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let has = |at: u64, magic: &[u8; 4]| {
         let mut found = [0; 4];
@@ -115,7 +116,7 @@ pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     Ok(words.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
 }
 
-/// Refuses a base that is no system's `/`, and says what it mostly is instead.
+/// Rejects a base layer that is not a root file system, explaining the likely mistake.
 pub(super) fn check_base(base: &Path, from: &str) -> io::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| base.join(name).symlink_metadata().is_ok());
     let why = match () {

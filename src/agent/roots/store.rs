@@ -1,19 +1,18 @@
-//! Templates on disk, and which of them a pool's jobs get.
+//! Stores templates on disk, and records which one each pool's jobs get.
 //!
 //! ```text
 //!   templates/<key>-<time>/{base, prepared, template.json, used}      key: a digest of `from`, `fetch` and `prepare`
-//!             <key>-new/                                              while it is made, under <key>.lock
-//!   workers/<pool>._root/kept/{root.json, <template>}                 the pool's current one, with the settings that go with it
+//!             <key>-new/                                              while it is being built, under <key>.lock
+//!   workers/<pool>._root/kept/{root.json, <template>}                 the pool's current template and its settings
 //! ```
 //!
-//! Whoever needs a template has a hard link to its file `used`: a pool, and each root. So no count can be wrong after a crash, and
-//! several agents may share the folder, as those of `remuda dev` do.
+//! Each pool or root that needs a template keeps a hard link to its `used` file. The reference count therefore cannot
+//! be wrong after a crash, and several agents can share the directory, as they do under `remuda dev`.
 //!
-//! Invariants
-//! * A template has its name only once all of it is on the disk.
-//! * Only root may enter the folder: templates have setuid programs, which the host's updates do not reach.
+//! # Invariants
 //!
-//! Never here: what is in a template.
+//! * A template gets its final name only once it is completely on disk.
+//! * Only root may enter the directory, because templates contain setuid programs that do not get the host's updates.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -31,49 +30,49 @@ use crate::failpoint;
 use crate::host::{Host, Roots};
 use crate::os::record;
 
-/// In the agent's state.
+/// The subdirectory of the agent's state directory that holds the templates.
 pub(super) const TEMPLATES: &str = "templates";
 const RECORD: &str = "template.json";
 const USED: &str = "used";
-/// In the builder's `kept`.
+/// The file in the builder's `kept` directory that names the pool's current template.
 const CURRENT: &str = "root.json";
 
-/// A template that is complete.
+/// A template on disk, from which fresh roots are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Template {
     pub(super) folder: PathBuf,
     pub(super) made: SystemTime,
-    /// What its source was then (see `source::fingerprint`).
+    /// The source's fingerprint when the template was built (see `source::fingerprint`).
     pub(super) fingerprint: String,
     pub(super) is_of_host: bool,
     /// `true` if nothing but packaged files is hard-linked to the source. Release 0.1.0 linked other files too, and omits this field.
     #[serde(default)]
     pub(super) links_only_packages: bool,
-    /// Of `prepare`: how long it took, and the first of the ids that own what it has left.
+    /// How long `prepare` took, and the first uid of the range that owns its files. `None` if there was no `prepare`.
     pub(super) prepared: Option<(Duration, u32)>,
 }
 
-/// What the jobs of a pool get: both have worked together.
+/// The template that a pool's jobs get, and the settings with which it passed its test.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Current {
     pub(crate) settings: RootSettings,
     pub(super) template: Template,
 }
 
-/// The folder of all templates.
+/// Returns the directory that holds all templates, creating it if needed.
 pub(super) fn folder(host: &Host) -> io::Result<PathBuf> {
     let folder = host.state().join(TEMPLATES);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     fs::canonicalize(folder)
 }
 
-/// What all templates of these settings begin their names with.
+/// Returns the name prefix shared by all templates built from these settings.
 pub(super) fn key(settings: &RootSettings) -> String {
     let made_of = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
     blake3::hash(made_of.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
-/// The right to make and to remove templates with this key; none while another has it.
+/// Takes the lock for building and removing templates with this key. Returns `None` if someone else holds it.
 pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile>> {
     let lock = File::options().append(true).create(true).open(folder.join(format!("{key}.lock")))?;
     match lock.try_lock() {
@@ -83,19 +82,19 @@ pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile
     }
 }
 
-/// Where the next template with this key is made.
+/// Returns the directory in which the next template with this key is built.
 pub(super) fn unfinished(folder: &Path, key: &str) -> PathBuf {
     folder.join(format!("{key}-new"))
 }
 
-/// All that are complete.
+/// Lists all complete templates.
 pub(super) fn all(folder: &Path) -> Vec<Template> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let folders = entries.map(|entry| entry.path()).filter(|folder| !folder.to_string_lossy().ends_with("-new"));
     folders.filter_map(|folder| Template::at(&folder)).collect()
 }
 
-/// The one with this key that was made last.
+/// Returns the most recently built template with this key.
 pub(super) fn newest(folder: &Path, key: &str) -> Option<Template> {
     all(folder).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
 }
@@ -111,10 +110,10 @@ impl Template {
         Some(Self { folder: folder.to_owned(), ..template })
     }
 
-    /// Gives one that is unfinished its name.
+    /// Syncs a newly built template and renames it to its final name.
     pub(super) fn complete(self) -> io::Result<Self> {
         record::write(&self.folder.join(RECORD), &self)?;
-        // `prepare` has written without any sync.
+        // `prepare` wrote its files without syncing them.
         rustix::fs::syncfs(File::open(&self.folder)?)?;
         failpoint::hit("agent.template.before_rename");
         let since = self.made.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -125,13 +124,13 @@ impl Template {
     }
 }
 
-/// Makes the folder of a template, which is empty.
+/// Creates the directory for a new, empty template.
 pub(super) fn begin(template: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(template)?;
     record::private(&template.join(USED)).map(drop)
 }
 
-/// Keeps a template for as long as there is this file.
+/// Creates `file` as a reference to a template, which is kept for as long as that file exists.
 pub(super) fn hold(template: &Path, file: &Path) -> io::Result<()> {
     match fs::hard_link(template.join(USED), file) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
@@ -141,7 +140,7 @@ pub(super) fn hold(template: &Path, file: &Path) -> io::Result<()> {
     }
 }
 
-/// Puts a folder where it is deleted beside later jobs.
+/// Moves a directory aside, to be deleted in the background.
 pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
     let closed = fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -151,7 +150,7 @@ pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
     }
 }
 
-/// Discards the templates that nobody holds or makes. Says whether there were any.
+/// Discards the templates that are neither referenced nor being built. Returns `true` if there were any.
 pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
     let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES)) else { return Ok(false) };
     let mut has_discarded = false;
@@ -160,7 +159,7 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
         if is_unused()
             && let Some(_lock) = try_lock(&folder, &key_of(&template))?
             && is_unused()
-            // Any worker's `aside` will do.
+            // Any worker's `aside` directory will do.
             && let Some(worker) = host.others("")?.first()
         {
             tracing::info!(template = %template.display(), "deleting a template that nothing uses");
@@ -174,7 +173,7 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
 }
 
 impl Current {
-    /// That of the pool with this builder.
+    /// Loads the current template of the pool that has this builder.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
         let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT)).ok().flatten()?;
         Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::at(&folder)? })
@@ -188,7 +187,7 @@ impl Current {
         let_go(&builder.kept(), Some(&held))
     }
 
-    /// Leaves the pool whose builder has this `kept` without one.
+    /// Clears a pool's current template, given its builder's `kept` directory.
     pub(super) fn remove(kept: &Path) -> io::Result<()> {
         match fs::remove_file(kept.join(CURRENT)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -197,7 +196,7 @@ impl Current {
     }
 }
 
-/// Removes a builder's holds on templates, but for one.
+/// Removes a builder's references to templates, apart from `except`.
 fn let_go(kept: &Path, but: Option<&Path>) -> io::Result<()> {
     let files = fs::read_dir(kept)?.flatten().map(|entry| entry.path());
     let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != but;

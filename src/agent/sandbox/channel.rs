@@ -1,13 +1,13 @@
-//! The line between a supervisor and the first process of its job's namespaces.
+//! The channel between a supervisor and the init process of its job's namespaces.
 //!
-//! One socket of whole messages. Down go the job's spec with its pipes, once, and then signals; up goes how the job
-//! began and how it ended. Either end knows by the end of the line that the other one is gone.
+//! The channel is one socket that preserves message boundaries. The supervisor sends the job's spec and pipes once, and
+//! then signals. Init reports how the job started and how it ended. Each side learns that the other is gone when the
+//! socket closes.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * A message arrives whole or not at all.
-//! * The spec is not bounded by what a socket takes: it goes as a file.
-//!
-//! Never here: what the messages cause.
+//! * The spec is passed as a file, so it is not limited by the socket's message size.
 
 use std::fs::File;
 use std::io;
@@ -26,52 +26,53 @@ use tokio::net::UnixStream;
 use super::job_process::{JobPipes, ProcessSpec};
 
 mod limits {
-    /// Bytes of a message: an error's words are cut to fit.
+    /// The maximum size of a message. Error text is truncated to fit.
     pub(super) const MESSAGE: usize = 4096;
-    /// Descriptors with the spec: itself, and three pipes.
+    /// The maximum number of descriptors sent with a spec: the spec file and three pipes.
     pub(super) const DESCRIPTORS: usize = 4;
 }
 
-/// What the first process reports.
+/// A report from the init process to the supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum InitMessage {
-    /// The job runs.
+    /// The job is running.
     Started,
     /// The job's command could not be executed.
     Refused {
-        /// The system's number.
+        /// The OS error number.
         errno: i32,
     },
     /// The job's program exists, but its interpreter or dynamic loader does not.
     MissingInterpreter {
-        /// See `interpreter::explain`.
+        /// The description from `interpreter::explain`.
         explanation: String,
     },
-    /// What the job was to run in could not be made.
+    /// The job's sandbox could not be set up.
     Uncontained {
-        /// What was tried, and what the system said.
+        /// The error message, which names the failed operation and the OS error.
         words: String,
-        /// Whether it may work in a moment (see `trial::may_pass`).
+        /// Whether the error may be transient (see `trial::may_pass`).
         #[serde(default)]
         passes: bool,
     },
-    /// The job ended.
+    /// The job's main process exited.
     Ended {
-        /// Its status.
+        /// The exit code.
         code: i32,
-        /// The signal that ended it; zero for none.
+        /// The signal that killed the job, or zero if it exited normally.
         signal: i32,
     },
-    /// After the job's end: nothing that it started is left. The process stays, since others are in its namespaces.
+    /// The job has ended and none of its processes is left. Init keeps running because other executions are in its
+    /// namespaces.
     Childless,
 }
 
-/// Two ends of a line, closed on exec.
+/// Creates both ends of a channel, with close-on-exec set.
 pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-/// An end that is waited for in a runtime; what is sent through it are whole messages still.
+/// Converts one end of a channel to an async stream. Message boundaries are still preserved.
 pub(crate) fn into_stream(socket: OwnedFd) -> io::Result<UnixStream> {
     rustix::io::ioctl_fionbio(&socket, true)?;
     UnixStream::from_std(socket.into())
@@ -91,7 +92,7 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     Ok(())
 }
 
-/// Receives what [`send_spec`] sends.
+/// Receives the job's spec and pipes sent by [`send_spec`].
 pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPipes)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::DESCRIPTORS))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
@@ -114,12 +115,12 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
     Ok((spec, JobPipes { stdin, stdout, stderr }))
 }
 
-/// Sends a message to the supervisor. Fails if that is gone.
+/// Sends a message to the supervisor. Fails if the supervisor is gone.
 pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Result<()> {
     let cut;
     let message = match message {
         InitMessage::Uncontained { words, passes } => {
-            // Escaping at most doubles it.
+            // Leave room for multibyte characters and JSON escaping.
             let words = words.chars().take(limits::MESSAGE / 16).collect();
             cut = InitMessage::Uncontained { words, passes: *passes };
             &cut
@@ -138,7 +139,8 @@ pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Resu
     Ok(())
 }
 
-/// The next message; none when the line is at its end. `WouldBlock` if the socket does not wait and nothing came.
+/// Receives the next message, or `None` if the channel is closed. Fails with `WouldBlock` if the socket is non-blocking
+/// and empty.
 pub(crate) fn receive_message(socket: impl AsFd) -> io::Result<Option<InitMessage>> {
     let mut bytes = [0; limits::MESSAGE];
     match rustix::net::recv(socket, &mut bytes, RecvFlags::empty()) {
@@ -148,13 +150,13 @@ pub(crate) fn receive_message(socket: impl AsFd) -> io::Result<Option<InitMessag
     }
 }
 
-/// Sends a signal's number down.
+/// Sends a signal number to the init process.
 pub(crate) fn send_signal(socket: impl AsFd, number: u8) -> io::Result<()> {
     rustix::net::send(socket, &[number], SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
     Ok(())
 }
 
-/// The number of the next signal; none when the supervisor is gone.
+/// Receives the next signal number, or `None` if the supervisor is gone.
 pub(crate) fn receive_signal(socket: impl AsFd) -> io::Result<Option<u8>> {
     let mut byte = [0; 1];
     match rustix::net::recv(socket, &mut byte, RecvFlags::empty()) {

@@ -1,17 +1,17 @@
-//! Work of the helper's own in a job's place: with the job's user, rights, group and view, and without a program.
+//! Runs the helper's built-in tasks inside a job's sandbox, with the job's user, privileges, cgroup and file system
+//! view, without executing a new program.
 //!
-//! A job's root may have none of the libraries that the helper is loaded with. So a process of it is there before the view is made,
-//! and goes to its place afterwards.
+//! A job's root may lack the libraries that the helper needs. The helper process is therefore started before the view
+//! is set up, and enters the sandbox afterwards.
 //!
 //! ```text
-//!   init ──spawn──> helper, which waits           init makes the view
-//!        ──spec and pipes──> helper: enters the view, becomes the job's user, works
+//!   init ──spawn──> helper, which waits           init sets up the view
+//!        ──spec and pipes──> helper: enters the view, becomes the job's user, runs the task
 //! ```
 //!
-//! Invariants
-//! * The helper has given up all that a job does not have before it looks at anything of the job's.
+//! # Invariants
 //!
-//! Never here: the work.
+//! * The helper drops every privilege that the job lacks before it touches any of the job's files.
 
 use std::fs::File;
 use std::io;
@@ -25,23 +25,24 @@ use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
 use crate::transfer::RESULTS_LIMIT_VARIABLE;
 
-/// The variables that the helper itself has: for copies, and by which cleaning knows it.
+/// The environment variables passed to the helper: those that copies need, and those by which cleaning identifies it.
 const HEEDED: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
 
-/// A process of the helper that waits for its place.
+/// A helper process that is waiting to enter a job's sandbox.
 pub(super) struct WaitingHelper {
     child: Child,
     line: OwnedFd,
-    /// Who makes the view, by its number outside.
+    /// The init process that sets up the view, with its pid as seen from the host.
     init: Id,
 }
 
 impl WaitingHelper {
-    /// Starts it. To be called by the job's first process before it enters anything.
+    /// Starts the helper. The job's init process must call this before it enters the sandbox.
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
         let (line, theirs) = channel::pair()?;
         let mut command = Launcher::again().command(&HelperTask::InPlace {})?;
-        // It begins with the agent's rights, so that it must not heed what the caller gives, such as LD_PRELOAD.
+        // The helper starts with the agent's privileges, so it must not get caller-supplied variables such as
+        // LD_PRELOAD.
         command.env_clear().envs(spec.env.iter().filter(|(name, _)| HEEDED.contains(&name.as_str())));
         if !spec.terminal {
             command.process_group(0);
@@ -50,7 +51,7 @@ impl WaitingHelper {
         Ok(Self { child: command.spawn()?, line, init: own_outside()? })
     }
 
-    /// Has it go to its place, which is ready.
+    /// Tells the helper to enter the sandbox, which must be ready.
     pub(super) fn begin(self, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<Child> {
         if let Some(uid) = spec.containment.user() {
             pipes.hand_over(uid)?;
@@ -60,7 +61,8 @@ impl WaitingHelper {
     }
 }
 
-/// This process as the host knows it, whose /proc is still there. The process itself knows its number inside.
+/// Returns this process's ID as the host sees it, using the host's /proc, which is still mounted. `getpid` would return
+/// the pid inside the namespace.
 fn own_outside() -> io::Result<Id> {
     let unknown = || io::Error::other("/proc does not show this process");
     let pid = std::fs::read_link("/proc/self")?;
@@ -68,10 +70,10 @@ fn own_outside() -> io::Result<Id> {
     Ok(process::read(pid)?.ok_or_else(unknown)?.id)
 }
 
-/// Waits for the place, and goes there. Gives what is to be done.
+/// Waits until the job's sandbox is ready and enters it. Returns the spec of the task to run.
 pub(crate) fn take_place() -> io::Result<ProcessSpec> {
     let (spec, pipes) = channel::receive_spec(rustix::stdio::stdin())?;
-    // What follows may fail, which the caller is to see.
+    // Redirect stderr first, so that the caller sees any errors from the steps below.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
     let nothing = File::open("/dev/null")?;
     if let Some((job, _)) = spec.groups() {

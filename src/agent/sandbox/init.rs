@@ -1,23 +1,22 @@
-//! The first process of a job's namespaces: makes the view, starts the job, and reaps zombies.
+//! The init process of a job's namespaces, which sets up the file system view, starts the job and reaps zombies.
 //!
-//! It is the supervisor's executable, begun again by the supervisor, which stays outside: records and streams are out of
-//! the job's sight. When this process ends the kernel kills every process in its pid namespace, so nothing of the job outlives
-//! it. Other executions of the lease may be in there, too, which are not to end with this one. So it stays for as long as they
-//! do, also without its supervisor.
+//! The supervisor starts init by re-executing itself, and stays outside so that the job cannot see its records and
+//! streams. When init exits, the kernel kills every process in its pid namespace, so nothing of the job outlives it.
+//! Other executions of the lease may share that namespace and must not die with this one, so init keeps running for as
+//! long as they do, even without its supervisor.
 //!
 //! ```text
 //!   supervisor ──spec, signals───> init ──spawn──> job ──fork──> ... orphans come back to init
 //!        ^────started, ended────────┘
 //! ```
 //!
-//! One that enters the namespaces of an earlier execution is not the first there, and does the rest all the same.
+//! An init that joins an earlier execution's namespaces is not pid 1 there, but otherwise works the same way.
 //!
-//! Invariants
-//! * The first process of namespaces ends only when no other execution is in them.
-//! * Nothing of a job outlives its supervisor, without which there is no record of it.
-//! * The job's end is reported once.
+//! # Invariants
 //!
-//! Never here: records, output, deciding when the job ends.
+//! * The first process in a set of namespaces exits only when no other execution is in them.
+//! * No process of a job outlives its supervisor, since nothing would record it.
+//! * The job's exit is reported exactly once.
 
 use std::io;
 use std::process::ExitCode;
@@ -37,15 +36,15 @@ use super::{channel, privileges, shared, trial, view};
 use crate::os::process;
 use crate::os::signals::known_signal;
 
-/// Descriptors below are standard streams.
+/// The first file descriptor after the standard streams.
 const FIRST_FREE: i32 = 3;
-/// How often it is looked whether others are still in the namespaces, and whether a job without a supervisor has ended. Who
-/// leaves says so, unless it was killed.
+/// The interval for checking whether other executions are still in the namespaces, and whether a job without a
+/// supervisor has ended. This is a fallback, since an execution announces that it is leaving unless it is killed.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Runs it; standard input is the line to the supervisor.
+/// Runs the init process. Standard input is the channel to the supervisor.
 pub(crate) fn init() -> ExitCode {
-    // A group of its own: a signal to this one's group must not hit the supervisor.
+    // Start a new session, so that a signal to this process group does not hit the supervisor.
     let _ = rustix::process::setsid();
     match lead() {
         Ok(()) => ExitCode::SUCCESS,
@@ -61,15 +60,16 @@ fn lead() -> io::Result<()> {
     rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     let (spec, pipes) = channel::receive_spec(&line)?;
     let is_first = spec.joins.is_none();
-    // Opened before the view hides it.
+    // Open the file now, before the job's view hides it.
     let shared = spec.shared.as_deref().filter(|_| is_first).map(SharedNamespaces::open).transpose()?;
     if !is_first {
-        // The job's orphans are this execution's, not those of the first.
+        // Adopt this job's orphans, which would otherwise go to the first execution's init.
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if spec.containment.root.is_some() {
-        // There it has the job's user, whose `kill -TERM -1` is meant for the others, and may be the first thing that it does.
+        // In a fresh root, init runs as the job's user. Survive a `kill -TERM -1` from the job, even if that is the
+        // first thing it does.
         let _inside = runtime.enter();
         for kind in [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()] {
             drop(signal(kind)?);
@@ -79,7 +79,7 @@ fn lead() -> io::Result<()> {
         Ok(job) => job,
         Err(message) => return channel::send_message(&line, &message),
     };
-    // That a supervisor is gone is known by the end of the line, and then the job ends, too.
+    // If the supervisor is gone, we notice when the channel closes, and then kill the job.
     let _ = channel::send_message(&line, &InitMessage::Started);
     runtime.block_on(async {
         let line = Some(channel::into_stream(line)?);
@@ -87,14 +87,15 @@ fn lead() -> io::Result<()> {
     })
 }
 
-/// Makes everything that the job is to have, and starts it.
+/// Sets up the job's sandbox and starts the job.
 fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
     let uncontained =
         |error: io::Error| InitMessage::Uncontained { words: error.to_string(), passes: trial::may_pass(&error) };
     let containment = &spec.containment;
     let groups = spec.groups();
     containment.root.iter().try_for_each(|root| root.enter_group()).map_err(uncontained)?;
-    // A fresh root may lack the libraries of the helper, which begins a session at a terminal.
+    // Start the helper early, because a fresh root may lack its libraries. Terminal jobs need it to start their
+    // session.
     let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
     let helper = needs_helper.then(|| WaitingHelper::start(spec)).transpose().map_err(uncontained)?;
     match (&containment.root, &containment.view, spec.joins) {
@@ -112,7 +113,7 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
         None => spec.spawn(pipes),
     };
     if let Some((_, own)) = &groups {
-        // The job runs or does not, whichever group this process is in.
+        // Failing to leave the job's cgroup does not affect the job.
         let _ = own.enter();
     }
     let child = child.map_err(|error| match error.raw_os_error() {
@@ -126,13 +127,13 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
     pid.ok_or_else(|| uncontained(io::Error::other("a child without a number")))
 }
 
-/// This process, once the job runs.
+/// The state of the init process once the job is running.
 struct Init {
-    /// The line to the supervisor, until that is gone.
+    /// The channel to the supervisor, or `None` once the supervisor is gone.
     line: Option<UnixStream>,
-    /// The job's own process, until it has ended.
+    /// The job's main process, or `None` once it has exited.
     job: Option<Pid>,
-    /// Says whether others are in the namespaces, where this is their first process.
+    /// Tracks the other executions in the namespaces. Only set if this is their first process.
     shared: Option<SharedNamespaces>,
 }
 
@@ -146,7 +147,7 @@ impl Init {
                 return Ok(());
             }
             if childless && !is_told {
-                // The supervisor need not wait for the others.
+                // Tell the supervisor, so that it need not wait for the other executions.
                 is_told = true;
                 self.tell(&InitMessage::Childless);
             }
@@ -164,7 +165,8 @@ impl Init {
         }
     }
 
-    /// Whether nobody needs this process any more. With the first of its namespaces the kernel ends whatever is left in them.
+    /// Returns `true` if this process is no longer needed. If it is the first in its namespaces, its exit kills
+    /// everything left in them.
     fn may_end(&self, childless: bool) -> bool {
         match &self.shared {
             Some(shared) => (childless || self.line.is_none()) && shared.may_end(),
@@ -172,7 +174,7 @@ impl Init {
         }
     }
 
-    /// Collects ended children; true once none is left.
+    /// Reaps exited children. Returns `true` once there are no children left.
     fn reap(&mut self) -> io::Result<bool> {
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
@@ -190,7 +192,7 @@ impl Init {
         }
     }
 
-    /// Tells the supervisor. One that cannot be told is gone.
+    /// Sends a message to the supervisor, and treats the supervisor as gone if that fails.
     fn tell(&mut self, message: &InitMessage) {
         if self.line.as_ref().is_some_and(|line| channel::send_message(line, message).is_err()) {
             self.line = None;
@@ -205,14 +207,15 @@ impl Init {
     }
 }
 
-/// Ends the job with all that it started, and whatever else has come to this process.
+/// Kills the job, its descendants and any orphans that this process has adopted.
 fn end_job() {
     if let Err(error) = process::own().and_then(process::kill_tree) {
         log::say(&format!("the job goes on without a supervisor: {error}"));
     }
 }
 
-/// The number of the next signal; none once the supervisor is gone. Waits for ever where that is known.
+/// Waits for the next signal number, and returns `None` when the supervisor disconnects. Never returns if it has
+/// already disconnected.
 async fn next_signal(line: Option<&UnixStream>) -> Option<u8> {
     let Some(line) = line else { return std::future::pending().await };
     loop {

@@ -1,14 +1,13 @@
-//! The supervisor's side of a job in namespaces: starts their first process, and speaks with it.
+//! The supervisor's side of a namespaced job: starts the init process and communicates with it.
 //!
-//! A user other than root may make them inside a user namespace, in which it keeps its own number and gets the rights to
-//! make the others; these are passed on to the first process as ambient ones, and no further.
+//! A non-root user can create the namespaces inside a user namespace, where it keeps its uid and gains the necessary
+//! capabilities. These are passed to init as ambient capabilities, and no further.
 //!
-//! Where an execution of the same lease runs, its namespaces are entered, and the process that is started is not their first.
+//! If another execution of the same lease is running, init joins its namespaces instead of being their first process.
 //!
-//! Invariants
-//! * The first process is this one's child, and the first one that this process starts.
+//! # Invariants
 //!
-//! Never here: what happens inside.
+//! * Init is this process's child, and the first one that it starts.
 
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
@@ -28,13 +27,13 @@ use crate::os::process::Id;
 use crate::os::{kernel, process};
 use crate::sandbox::{HelperTask, Launcher};
 
-/// The first process of a job's namespaces.
+/// The supervisor's handle to the init process of a job's namespaces.
 #[derive(Debug)]
 pub(crate) struct NamespaceInit {
-    /// Its number, as this process sees it.
+    /// The init process's pid, as seen by this process.
     pub(crate) pid: Pid,
     line: Line,
-    /// Keeps the namespaces of another execution for as long as this one is in them.
+    /// Keeps another execution's namespaces alive while this one is in them.
     hold: Option<NamespaceHold>,
 }
 
@@ -45,7 +44,7 @@ enum Line {
 }
 
 impl NamespaceInit {
-    /// Makes the namespaces and starts the job in them; returns when it runs, or is known not to.
+    /// Creates the namespaces and starts the job in them. Returns once the job is running or has failed to start.
     pub(super) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<Self, SpawnError> {
         let hold = spec.shared.as_deref().map(|path| SharedNamespaces::open(path).and_then(SharedNamespaces::hold));
         let hold = hold.transpose().map_err(SpawnError::Containment)?;
@@ -61,24 +60,25 @@ impl NamespaceInit {
             }
             return Ok(Self { pid, line: Line::Waiting(line), hold: hold.filter(|_| joins.is_some()) });
         }
-        // It ends at the end of its line, if nobody holds its namespaces, and is reaped here, before this process ends.
+        // Init exits when the channel closes, unless someone holds its namespaces. Reap it before this process exits.
         drop((line, hold));
         let was_killed = ends_killed(pid);
         Err(refusal(message.map_err(SpawnError::Containment)?, was_killed))
     }
 
-    /// The first process and the job's, as the host knows them.
+    /// Returns the IDs of the init process and the job's main process, as the host sees them.
     pub(crate) fn ids(&self) -> io::Result<(Option<Id>, Option<Id>)> {
         let id = |pid| Ok::<_, io::Error>(process::read(pid)?.map(|process| process.id));
         let own = self.pid.as_raw_nonzero().get();
-        // Listed by the thread that started them. Where the kernel has no such list the job is known as a descendant.
+        // Children are listed under the thread that started them. If the kernel has no such list, the job is still
+        // found as a descendant.
         let threads = fs::read_dir(format!("/proc/{own}/task")).into_iter().flatten().flatten();
         let mut children = threads.filter_map(|thread| kernel::text(thread.path().join("children")).ok());
         let job = children.find_map(|children| children.split_whitespace().next()?.parse().ok());
         Ok((id(own)?, job.map(id).transpose()?.flatten()))
     }
 
-    /// Lets the line be waited for; inside a runtime.
+    /// Makes the channel asynchronous. Must be called within a tokio runtime.
     pub(crate) fn serve(self) -> io::Result<Self> {
         let line = match self.line {
             Line::Waiting(line) => Line::Served(channel::into_stream(line)?),
@@ -87,7 +87,7 @@ impl NamespaceInit {
         Ok(Self { pid: self.pid, line, hold: self.hold })
     }
 
-    /// The next message; waits for ever once the line is at its end.
+    /// Waits for the next message. Never returns once the channel has closed.
     pub(crate) async fn next_message(&self) -> Option<InitMessage> {
         let Line::Served(line) = &self.line else { return std::future::pending().await };
         loop {
@@ -97,13 +97,13 @@ impl NamespaceInit {
             match line.try_io(Interest::READABLE, || channel::receive_message(line)) {
                 Ok(Some(message)) => return Some(message),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // Its end is seen as a child's.
+                // Init's exit is detected by reaping it instead.
                 Ok(None) | Err(_) => return std::future::pending().await,
             }
         }
     }
 
-    /// What was sent and not received yet, without waiting.
+    /// Returns a pending message, if there is one, without waiting.
     pub(crate) fn last_message(&self) -> Option<InitMessage> {
         match &self.line {
             Line::Served(line) => channel::receive_message(line).ok().flatten(),
@@ -111,7 +111,7 @@ impl NamespaceInit {
         }
     }
 
-    /// Sends a signal to the job; one that has ended needs none.
+    /// Sends a signal to the job. A failure is only logged, since a job that has ended needs no signal.
     pub(crate) fn signal(&self, number: u8) {
         let sent = match &self.line {
             Line::Served(line) => channel::send_signal(line, number),
@@ -123,7 +123,7 @@ impl NamespaceInit {
     }
 }
 
-/// Starts the first process, and sends it the job's spec.
+/// Starts the init process and sends it the job's spec.
 fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)> {
     let (line, theirs) = channel::pair()?;
     let mut command = Launcher::again().command(&HelperTask::Init {})?;
@@ -136,7 +136,8 @@ fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)>
     Ok((pid, line))
 }
 
-/// Why no job runs, by what the first process has said. `was_killed`: it was, as the kernel does for want of memory.
+/// Converts init's report into the reason that the job did not start. `was_killed` means that init got SIGKILL, as from
+/// the OOM killer.
 fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     let (words, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),
@@ -150,7 +151,7 @@ fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     SpawnError::Containment(io::Error::new(kind, words))
 }
 
-/// Waits for a child's end. True if it was killed.
+/// Waits for a child to exit. Returns `true` if it was killed by SIGKILL.
 fn ends_killed(pid: Pid) -> bool {
     loop {
         match rustix::process::waitpid(Some(pid), WaitOptions::empty()) {
@@ -166,11 +167,11 @@ fn spawn(command: &mut Command) -> io::Result<Pid> {
     pid.ok_or_else(|| io::Error::other("a child without a number"))
 }
 
-/// What making and entering a view takes.
+/// The capabilities needed to set up and enter a job's file system view.
 const RIGHTS: &[CapabilitySet] =
     &[CapabilitySet::SYS_ADMIN, CapabilitySet::DAC_OVERRIDE, CapabilitySet::SETPCAP, CapabilitySet::SYS_CHROOT];
 
-/// From here on children of this process are in a pid namespace of their own.
+/// Puts this process's future children in a new pid namespace.
 fn new_pids() -> io::Result<()> {
     let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
     if user.is_root() {
@@ -184,7 +185,7 @@ fn new_pids() -> io::Result<()> {
     pass_on_rights(RIGHTS)
 }
 
-/// From here on children of this process are in the pid namespace that has this first process.
+/// Puts this process's future children in the pid namespace of the process `first`.
 fn join_pids(first: Id) -> io::Result<()> {
     shared::enter_pids(first)?;
     if rustix::process::geteuid().is_root() {
@@ -193,7 +194,7 @@ fn join_pids(first: Id) -> io::Result<()> {
     pass_on_rights(RIGHTS)
 }
 
-/// Has the next process that is executed keep these rights over the user namespace.
+/// Lets the next executed program keep these capabilities in the user namespace.
 fn pass_on_rights(rights: &[CapabilitySet]) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;
@@ -216,7 +217,7 @@ mod tests {
         };
         let (theirs, line) = channel::pair().unwrap();
         for sent in [true, false] {
-            // More than a message takes.
+            // The text is longer than a message can hold.
             let message = InitMessage::Uncontained { words: "x".repeat(10_000), passes: sent };
             channel::send_message(&theirs, &message).unwrap();
             assert_eq!(passes(channel::receive_message(&line).unwrap(), false), sent);

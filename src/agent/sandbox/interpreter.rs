@@ -19,7 +19,7 @@ const HEADER_BYTES: u64 = 256;
 /// The kernel follows a chain of at most five scripts, and then the last program's loader.
 const MAX_DEPTH: usize = 6;
 const PATH_MAX: u64 = 4096;
-/// Where `execvp` searches when `PATH` is not set.
+/// The directories that `execvp` searches when `PATH` is not set.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// The type of the ELF program header that names the dynamic loader.
 const PT_INTERP: u64 = 3;

@@ -1,9 +1,9 @@
-//! What the operator gives jobs of a host beside their containment: variables, groups, and limits of processes and memory.
+//! The settings that the operator gives a host's jobs apart from containment: environment variables, groups, and
+//! process and memory limits.
 //!
-//! Invariants
-//! * A group that the settings name exists when the agent starts.
+//! # Invariants
 //!
-//! Never here: what every job has anyway.
+//! * Every group named in the settings exists when the agent starts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,31 +14,32 @@ use std::time::Duration;
 use crate::config::{AgentConfig, WorkerConfig};
 
 mod limits {
-    /// Processes and threads of one worker's user: a fork bomb ends here. Twice what podman gives a container, so that a
-    /// parallel build with many threads fits.
+    /// The default limit on processes and threads for one worker's user, which stops fork bombs. It is twice Podman's
+    /// limit per container, so that a heavily threaded parallel build fits.
     pub(super) const PROCESSES: u64 = 4096;
-    /// The same for each core of a large host: as many processes as cores, each with a thread or two for every core.
+    /// The default process limit per core on large hosts. It allows one process per core, each with one or two threads
+    /// per core.
     pub(super) const PROCESSES_PER_CORE: u64 = 256;
 }
 
-/// What jobs are given.
+/// The environment, groups and limits that the agent's settings give to jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobDefaults {
     processes: Option<u64>,
-    /// Bytes of memory of one worker's jobs; none for the host's.
+    /// The memory limit for one worker's jobs, in bytes, or `None` for no limit.
     pub(crate) memory: Option<u64>,
-    /// How long commands and output are kept after a job.
+    /// How long a job's commands and output are kept after it ends.
     pub(crate) output_kept: Duration,
     env: BTreeMap<String, String>,
     groups: Vec<u32>,
-    /// What single workers have beyond that, by name.
+    /// The additional environment variables and groups of individual workers, by worker name.
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
-    /// Variables that say what a worker is, by its name.
+    /// The variables that hold each worker's labels and annotations, by worker name.
     about: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl JobDefaults {
-    /// As the settings say; an error names a group that the host does not have.
+    /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have.
     pub(crate) fn of(config: &AgentConfig) -> io::Result<Self> {
         let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
         let groups =
@@ -58,12 +59,12 @@ impl JobDefaults {
         })
     }
 
-    /// Variables with the labels and annotations of a worker.
+    /// Returns the environment variables that hold a worker's labels and annotations.
     pub(crate) fn about(&self, worker: &str) -> BTreeMap<String, String> {
         self.about.get(id(worker)).cloned().unwrap_or_default()
     }
 
-    /// Variables for jobs of a worker (`pools/{pool}/workers/{worker}`).
+    /// Returns the configured environment variables for the jobs of a worker (`pools/{pool}/workers/{worker}`).
     pub(crate) fn env(&self, worker: &str) -> BTreeMap<String, String> {
         let own = self.workers.get(id(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
         let mut all = self.env.clone();
@@ -71,7 +72,7 @@ impl JobDefaults {
         all
     }
 
-    /// Groups for jobs of a worker, sorted.
+    /// Returns the sorted supplementary groups for a worker's jobs.
     pub(crate) fn groups(&self, worker: &str) -> Vec<u32> {
         let own = self.workers.get(id(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
         let mut all = [&self.groups, own].concat();
@@ -80,9 +81,9 @@ impl JobDefaults {
         all
     }
 
-    /// Processes and threads that a worker's user may have.
+    /// Returns the maximum number of processes and threads for a worker's user.
     pub(crate) fn processes(&self) -> u64 {
-        // The answer takes a look at the groups around this process, and stays the same.
+        // Cache the count, since computing it reads this process's cgroups and the result does not change.
         static CORES: OnceLock<u64> = OnceLock::new();
         let cores = || *CORES.get_or_init(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
         self.processes.unwrap_or_else(|| processes_for(cores()))
@@ -93,10 +94,11 @@ fn processes_for(cores: u64) -> u64 {
     (cores * limits::PROCESSES_PER_CORE).max(limits::PROCESSES)
 }
 
-/// What a job may have on the smallest host.
+/// The default process limit on the smallest hosts.
 pub(super) const LEAST_PROCESSES: u64 = limits::PROCESSES;
 
-/// `gpu-type` as `REMUDA_LABEL_GPU_TYPE`.
+/// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
+/// `REMUDA_LABEL_GPU_TYPE`.
 fn about(worker: &WorkerConfig) -> BTreeMap<String, String> {
     let named = |kind: &str, (key, value): (&String, &String)| {
         let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
@@ -110,7 +112,8 @@ fn id(worker: &str) -> &str {
     worker.rsplit('/').next().unwrap_or(worker)
 }
 
-/// The number of a group, by its name or by the number itself: a directory service's groups are in no file.
+/// Resolves a group name to its ID. Numeric IDs are accepted too, because groups from a directory service are not in
+/// /etc/group.
 fn number_of(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));

@@ -1,8 +1,7 @@
-//! What a job is started with: its command, its pipes and its containment.
+//! Describes how to start a job: its command, pipes and containment.
 //!
-//! A supervisor has it from the spec that the agent wrote, and hands it on to the first process of the job's namespaces.
-//!
-//! Never here: starting anything.
+//! A supervisor derives this from the spec that the agent wrote, and passes it to the init process of the job's
+//! namespaces.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,60 +15,61 @@ use super::view::View;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
 
-/// How a job is contained.
+/// The isolation settings for a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Containment {
-    /// Its user's and its group's number; none for the agent's own.
+    /// The job's user and group ID, or `None` to run as the agent's user.
     pub(crate) uid: Option<u32>,
-    /// Whether the way to rights that it does not have is closed.
+    /// Whether the job is prevented from gaining new privileges.
     pub(crate) privileges: bool,
-    /// Whether the kernel's keyrings are out of its reach; only where privileges are closed, too.
+    /// Whether the job is denied access to the kernel's keyrings. This requires `privileges`.
     #[serde(default)]
     pub(crate) keyrings: bool,
-    /// What it sees of the host, in namespaces of its own; none for none.
+    /// The job's view of the host's file system, or `None` if it has no namespaces of its own.
     pub(crate) view: Option<View>,
-    /// Further groups of its user, where that is not the agent's.
+    /// The supplementary groups of the job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) groups: Vec<u32>,
-    /// Processes and threads that its user may have, where that is not the agent's; none for what the smallest host gives.
+    /// The limit on processes and threads, if the job has a dedicated user. `None` selects the default for the smallest
+    /// hosts.
     #[serde(default)]
     pub(crate) processes: Option<u64>,
-    /// The memory that it may have; none for the host's.
+    /// The job's memory limit, or `None` for no limit.
     #[serde(default)]
     pub(crate) memory: Option<MemoryLimit>,
-    /// Its fresh root, which stands in for user, rights and view.
+    /// The job's fresh root, which replaces the user, privilege and view settings.
     #[serde(default)]
     pub(crate) root: Option<Box<RootPlace>>,
 }
 
 impl Containment {
-    /// The user that the job is started with; none for that of who starts it.
+    /// Returns the user to spawn the job as, or `None` to inherit the spawning process's user.
     pub(super) fn user(&self) -> Option<u32> {
         self.uid.filter(|_| self.root.is_none())
     }
 }
 
-/// What is to be started.
+/// Everything needed to start a job's process.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ProcessSpec {
     pub(crate) command: Vec<String>,
     pub(crate) env: std::collections::BTreeMap<String, String>,
     pub(crate) work: PathBuf,
-    /// The lease's group, in which there are one for the job and one for who watches it.
+    /// The lease's cgroup, which has one child for the job and one for its supervisor.
     pub(crate) group: Option<PathBuf>,
     pub(crate) containment: Containment,
-    /// Whether its pipes are a terminal, at which it is to begin a session.
+    /// Whether the job's streams are a terminal, at which it should start a session.
     pub(crate) terminal: bool,
-    /// Whether the command is work of the helper's own (see `in_place`).
+    /// Whether the command is one of the helper's built-in tasks (see `in_place`).
     #[serde(default)]
     pub(crate) is_own: bool,
-    /// The file by which the lease's executions share their namespaces (see `shared`); none where there are no others.
+    /// The file through which the lease's executions share their namespaces (see `shared`), or `None` if they do not.
     pub(crate) shared: Option<PathBuf>,
-    /// The first process of the namespaces that it is to enter, where these are there.
+    /// The first process of the existing namespaces to join, if any.
     pub(crate) joins: Option<Id>,
 }
 
-/// A job's ends of its pipes; without one for input it has none.
+/// The job's ends of its standard streams. `stdin` is `None` if the job has no input.
 #[derive(Debug)]
 pub(crate) struct JobPipes {
     pub(crate) stdin: Option<OwnedFd>,
@@ -78,14 +78,14 @@ pub(crate) struct JobPipes {
 }
 
 impl JobPipes {
-    /// Gives the pipes to the job's user: who opens /dev/stdout opens the pipe anew, and that only its owner may. So it is with
-    /// a terminal, by its name.
+    /// Makes the job's user the owner of the pipes or terminal. Opening /dev/stdout reopens the pipe, which only its
+    /// owner may do.
     pub(super) fn hand_over(&self, uid: u32) -> io::Result<()> {
         self.each_own(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
     }
 
-    /// Lets every user of a fresh root open the pipes anew: `su postgres -c 'echo > /dev/stderr'`. Only a process that has them
-    /// finds them.
+    /// Lets every user in a fresh root reopen the pipes, as in `su postgres -c 'echo > /dev/stderr'`. Only processes
+    /// that already hold the pipes can reach them.
     pub(super) fn open_to_all(&self) -> io::Result<()> {
         self.each_own(|end| {
             if rustix::termios::isatty(end) { Ok(()) } else { rustix::fs::fchmod(end, Mode::from_raw_mode(0o666)) }
@@ -94,7 +94,7 @@ impl JobPipes {
 
     fn each_own(&self, change: impl Fn(&OwnedFd) -> rustix::io::Result<()>) -> io::Result<()> {
         for end in self.stdin.iter().chain([&self.stdout, &self.stderr]) {
-            // Anything else, such as /dev/null, is not the job's alone.
+            // Other files, such as /dev/null, are shared with the rest of the host.
             let is_pipe = FileType::from_raw_mode(rustix::fs::fstat(end)?.st_mode) == FileType::Fifo;
             if is_pipe || rustix::termios::isatty(end) {
                 change(end)?;
@@ -104,13 +104,13 @@ impl JobPipes {
     }
 }
 
-/// Why a job was not started.
+/// The reason that a job could not be started.
 #[derive(Debug)]
 pub(crate) enum SpawnError {
-    /// Its command could not be executed.
+    /// The job's command could not be executed.
     Command(io::Error),
     /// The program exists, but its interpreter or dynamic loader does not. The text continues a sentence after the program's name.
     MissingInterpreter(String),
-    /// What it was to run in could not be made.
+    /// The job's sandbox could not be set up.
     Containment(io::Error),
 }

@@ -1,30 +1,30 @@
-//! Keeps a job away from the kernel's keyrings.
+//! Blocks a job's access to the kernel's keyrings with a seccomp filter.
 //!
-//! Keys are neither files nor memory of a process: a user's outlive everything that he has, and those of a session are
-//! inherited by all processes started in it, a job from its agent included. No namespace holds them. So what would add, find
-//! or read a key is refused, as a kernel refuses it that knows no keys; the usual programs then keep theirs in files.
+//! Keys are neither files nor process memory. A user's keys outlive all of the user's processes, and session keys are
+//! inherited, so a job would get its agent's. Namespaces do not isolate them. Calls that add, find or read a key
+//! therefore fail as they would on a kernel without keyrings, and common programs then store their keys in files.
 //!
-//! The filter is for every way in which a program may call this kernel: a 64-bit one has other numbers than a 32-bit one.
+//! The filter covers every calling convention of the kernel, since 32-bit and 64-bit programs use different system call
+//! numbers.
 //!
-//! Invariants
-//! * What is not about keys is let through, whatever it is.
+//! # Invariants
 //!
-//! Never here: other calls; a job may do on a worker what its user may.
+//! * Every system call unrelated to keys is allowed.
 
 use std::io;
 
 use rustix::io::Errno;
 use seccompiler::sock_filter;
 
-/// The calls `add_key`, `request_key` and `keyctl` have numbers that follow each other: of each architecture (see
-/// linux/audit.h), the first.
+/// The architecture ID (see linux/audit.h) and the number of `add_key` for each architecture. `request_key` and
+/// `keyctl` have the next two numbers.
 const FIRST_CALLS: [(u32, u32); 5] =
     [(0xc000_003e, 248), (0x4000_0003, 286), (0xc000_00b7, 217), (0x4000_0028, 309), (0xc000_00f3, 217)];
 
-/// Set in the numbers of calls with 32-bit pointers on x86-64, which are else the same.
+/// The bit that is set in x32 system call numbers, which otherwise match those of x86-64.
 const X32: u32 = 0x4000_0000;
 
-/// Classic BPF, as linux/bpf_common.h and linux/seccomp.h have it.
+/// Classic BPF and seccomp constants, from linux/bpf_common.h and linux/seccomp.h.
 mod code {
     pub(super) const LOAD_WORD: u16 = 0x20;
     pub(super) const AND: u16 = 0x54;
@@ -40,12 +40,12 @@ mod code {
     pub(super) const ERROR: u32 = 0x0005_0000;
 }
 
-/// Refuses them to this thread and whatever it starts, for good. It gains no right any more, either.
+/// Permanently blocks the keyring calls for this thread and its children. This also sets `no_new_privs`.
 pub(crate) fn refuse() -> io::Result<()> {
     seccompiler::apply_filter(&filter()).map_err(io::Error::other)
 }
 
-/// Whether this kernel lets them be refused; found out by a thread that then ends.
+/// Returns `true` if the kernel supports the filter, by trying it on a temporary thread.
 pub(crate) fn can_refuse() -> bool {
     std::thread::spawn(refuse).join().is_ok_and(|refused| refused.is_ok())
 }
@@ -55,7 +55,7 @@ fn filter() -> Vec<sock_filter> {
     let mut filter = vec![step(code::LOAD_WORD, 0, 0, code::ARCHITECTURE_AT)];
     for (architecture, first) in FIRST_CALLS {
         filter.extend([
-            // Another one: past what follows.
+            // If the architecture does not match, skip the rest of this block.
             step(code::JUMP_IF_EQUAL, 0, 6, architecture),
             step(code::LOAD_WORD, 0, 0, code::NUMBER_AT),
             step(code::AND, 0, 0, !X32),

@@ -1,13 +1,14 @@
-//! The program that the agent starts for itself: as a job's supervisor, or to enter a group before a command.
+//! Launches the agent's helper program, for example as a job's supervisor or to enter a cgroup before running a
+//! command.
 //!
-//! What must happen between fork and exec (a session, a group) would need unsafe code there. Instead a program is executed
-//! with a hidden first argument, does it as its first act, and goes on or calls exec. It is `remuda-supervisor` where that
-//! lies beside this executable, since it starts in a fifth of the time; else this very binary.
+//! Starting a session or joining a cgroup between fork and exec would need unsafe code. Instead, we execute a helper
+//! with a hidden first argument. It does that setup first, and then either continues or calls exec. The helper is
+//! `remuda-supervisor` if that is next to this executable, since it starts five times faster, and otherwise this binary
+//! itself.
 //!
-//! Invariants
-//! * What is started was built from the same sources, also after the files were replaced by an upgrade.
+//! # Invariants
 //!
-//! Never here: which process may do what.
+//! * The helper is always built from the same sources as the agent, even after an upgrade has replaced the files.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -22,21 +23,21 @@ use serde::{Deserialize, Serialize};
 use crate::sandbox::ProcessSpec;
 use crate::transfer::Task;
 
-/// The first argument by which `main` knows that it is to call [`crate::supervisor_main`].
+/// The hidden first argument that tells `main` to call [`crate::supervisor_main`].
 pub const HIDDEN: &str = "__supervise";
 
-/// Which sources this was built from.
+/// An identifier of the sources that this binary was built from.
 pub(crate) const SOURCES: &str = env!("REMUDA_AGENT_SOURCES");
 
-/// What follows an executable's name in that of its supervisor.
+/// The suffix that turns the executable's name into its supervisor's.
 const SUPERVISOR: &str = "-supervisor";
 
-/// Ends of commands that could not be started, as shells have them.
+/// The exit code for a command that exists but cannot be executed, following the shell convention.
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
 pub(crate) const NOT_FOUND: u8 = 127;
 
-/// Variables that hooks do not get: access to replicas, and what a service manager says to the agent alone. A program that heeds the
-/// latter, such as `podman run`, would report to it in the agent's name.
+/// The agent's environment variables that hooks must not inherit: its access token and its service manager's variables.
+/// A program that uses the latter, such as `podman run`, would report to the service manager on the agent's behalf.
 const OF_THE_AGENT: [&str; 8] = [
     "REMUDA_TOKEN",
     "REMUDA_TOKEN_FILE",
@@ -48,61 +49,62 @@ const OF_THE_AGENT: [&str; 8] = [
     "LISTEN_FDNAMES",
 ];
 
-/// What is started, and how.
+/// Builds the commands that start the agent's helper program.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     program: Program,
     arguments: Vec<OsString>,
-    /// What its supervisors keep of each output stream.
+    /// The number of bytes of each output stream that supervisors keep.
     output_bytes: u64,
 }
 
 #[derive(Debug, Clone)]
 enum Program {
     At(PathBuf),
-    /// Held open, so that it stays what it is.
+    /// An executable that is held open, so that replacing the file does not affect it.
     Open(Arc<File>),
 }
 
-/// What is kept of each output stream by default.
+/// The default number of bytes kept of each output stream.
 pub(crate) const OUTPUT_BYTES: u64 = 64 << 20;
 
-/// What the new process is to do; its last argument, as JSON.
+/// The task for a helper process, passed as JSON in its last argument.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HelperTask {
-    /// Say whether you were built from these sources.
+    /// Exit successfully if the helper was built from these sources.
     Compare { sources: String },
-    /// Supervise the job whose records are in this folder, for the lease with that one.
+    /// Supervise a job. `folder` holds its records, and `lease` is its lease's directory.
     Supervise { folder: PathBuf, lease: PathBuf },
-    /// Be the first process of a job's namespaces; what to start comes through standard input.
+    /// Run as the init process of a job's namespaces. The job's spec arrives on standard input.
     Init {},
-    /// Contain yourself as this says, and say whether that is possible.
+    /// Try to apply this containment, and report whether it works.
     Try {
         #[serde(rename = "order")]
         spec: Box<ProcessSpec>,
     },
-    /// End all processes of this user.
+    /// Kill all processes of this user.
     Sweep { uid: u32 },
-    /// Begin a session, enter a group, and become the command that so many arguments before this one make up.
+    /// Start a session, enter a cgroup, and execute the command in the preceding `words` arguments.
     Enter { group: Option<PathBuf>, words: usize },
-    /// Begin a session at the terminal that standard input is, and become that command.
+    /// Start a session on the terminal at standard input, and execute the command in the preceding `words` arguments.
     AtTerminal { words: usize },
-    /// Do that with so many words before this one, each written by `transfer::to_text`. None: become the command.
+    /// Run `copy` on the preceding `words` arguments, each encoded by `transfer::to_text`. If `copy` is `None`, execute
+    /// them as a command.
     AsJob { words: usize, copy: Option<Task> },
-    /// Wait for a job's place, and do there what comes through standard input.
+    /// Wait for a job's sandbox, enter it, and run the task that arrives on standard input.
     InPlace {},
-    /// Make the fresh root of this folder, in this group.
+    /// Create the fresh root described in this directory, in this cgroup.
     MakeRoot { folder: PathBuf, group: PathBuf },
-    /// Enter a new user namespace, perhaps with a network, and stay until standard input ends.
+    /// Enter a new user namespace, and optionally a network namespace, and wait until standard input closes.
     HoldNamespaces { network: bool },
-    /// Be the first process of the fresh root that is staged in the current folder.
+    /// Run as the first process of the fresh root that is staged in the current directory.
     FirstOfRoot {},
 }
 
 impl Launcher {
-    /// The supervisor beside this executable, or where there is none of its build the running image, with [`HIDDEN`] as
-    /// its first argument.
+    /// Returns a launcher for the supervisor next to this executable, or for the running binary if there is no
+    /// supervisor from the same build. Either gets [`HIDDEN`] as its first argument.
     pub fn own() -> Self {
         let beside = std::env::current_exe().ok().and_then(Self::beside);
         beside.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
@@ -129,8 +131,8 @@ impl Launcher {
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// Another program, or other arguments, by which [`crate::supervisor_main`] is reached; the task follows as the last
-    /// one.
+    /// Returns a launcher for any program and arguments that lead to [`crate::supervisor_main`]. The task is appended
+    /// as the last argument.
     pub fn new(program: impl Into<PathBuf>, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
         Self::starting(Program::At(program.into()), arguments)
     }
@@ -140,14 +142,14 @@ impl Launcher {
         Self { program, arguments, output_bytes: OUTPUT_BYTES }
     }
 
-    /// As this process itself was started, but for the task.
+    /// Returns a launcher that re-executes this process with the same arguments, except for the task.
     pub(crate) fn again() -> Self {
         let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
         arguments.pop();
         Self::new("/proc/self/exe", arguments)
     }
 
-    /// The same, whose supervisors keep so many bytes of each output stream.
+    /// Sets the number of bytes of each output stream that supervisors keep.
     pub fn keeping(self, output_bytes: u64) -> Self {
         Self { output_bytes, ..self }
     }
@@ -156,18 +158,18 @@ impl Launcher {
         self.output_bytes
     }
 
-    /// What becomes this command, in a session of its own and in this group. Each word is an argument of its own: the kernel
-    /// takes only 128 KiB as one.
+    /// Builds a helper command that starts a session, enters `group` and executes `command`. Each argument is passed
+    /// separately, because the kernel limits one argument to 128 KiB.
     pub(crate) fn entering(&self, group: Option<PathBuf>, command: &[String]) -> io::Result<Command> {
         self.with(command, &HelperTask::Enter { group, words: command.len() })
     }
 
-    /// What becomes this command, in a session of its own at the terminal that it gets as standard input.
+    /// Builds a helper command that starts a session on the terminal at its standard input and executes `command`.
     pub(super) fn at_terminal(&self, command: &[String]) -> io::Result<Command> {
         self.with(command, &HelperTask::AtTerminal { words: command.len() })
     }
 
-    /// What does the helper's own work in a job's place, with these words.
+    /// Builds a helper command that runs a built-in task as the job, with these arguments.
     pub(crate) fn as_job(&self, words: &[String], copy: Option<Task>) -> io::Result<Command> {
         self.with(words, &HelperTask::AsJob { words: words.len(), copy })
     }
@@ -179,7 +181,7 @@ impl Launcher {
     fn with(&self, words: &[String], task: &HelperTask) -> io::Result<Command> {
         let mut command = match &self.program {
             Program::At(path) => Command::new(path),
-            // The child has it open, too, until it executes it.
+            // The child inherits the descriptor until it calls exec.
             Program::Open(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         };
         for name in OF_THE_AGENT {

@@ -1,24 +1,26 @@
-//! Containment: what keeps a job's traces where cleaning finds them, and away from other users.
+//! Contains jobs, so that their leftovers stay where cleaning finds them and away from other users.
 //!
-//! Three layers, each of which the host may lack (see `host::capability`): a user of the worker's own, so that what it does
-//! outside its folders has an owner; rights given up for good; and namespaces of the job's own for mounts, processes and
-//! IPC, in which most traces end with the job's last process.
+//! There are three layers, and a host may lack any of them (see `host::capability`):
+//!
+//! * A dedicated user per worker, so that anything a job creates outside its directories has an identifiable owner.
+//! * Privileges that are dropped permanently.
+//! * Mount, pid and IPC namespaces per job, in which most leftovers disappear with the job's last process.
 //!
 //! ```text
 //!   supervisor ─────────────spawn──────────> job           without namespaces
 //!   supervisor ──spawn──> init ──spawn─────> job           init is the first process of the namespaces (see `init`)
 //! ```
 //!
-//! What must happen between fork and exec would need unsafe code there; each process therefore changes itself, and then
-//! executes. Further executions of a lease enter the namespaces of the first (see `shared`).
+//! Running code between fork and exec would be unsafe, so each process changes its own state and then executes the next
+//! one. Later executions of a lease join the namespaces of the first (see `shared`).
 //!
-//! A job with a fresh root has none of the three: it is root in namespaces of its lease's (see `root`).
+//! A job with a fresh root uses none of these layers. It runs as root in its lease's own namespaces (see `root`).
 //!
-//! Invariants
-//! * A job is started with all of its spec's containment, or not at all: falling back is decided before, and reported.
-//! * Nothing here follows a symlink that a job could have made.
+//! # Invariants
 //!
-//! Never here: records, output; what a host can do is found out in `trial`.
+//! * A job starts with all the containment in its spec, or not at all. Any fallback is decided and reported beforehand
+//!   (see `trial`).
+//! * Nothing here follows a symlink that a job could have created.
 
 use std::ffi::OsStr;
 use std::io;
@@ -62,23 +64,23 @@ pub(crate) use launcher::{HelperTask, NOT_EXECUTABLE, NOT_FOUND, OUTPUT_BYTES, S
 pub use root::RootSpec;
 pub(crate) use view::View;
 
-/// A job that was started.
+/// A handle to a job that has started.
 #[derive(Debug)]
 pub(crate) enum SpawnedJob {
-    /// As a child of this process.
+    /// The job is a direct child of this process.
     Here(Child),
-    /// As a child of this child's.
+    /// The job is a child of an init process that this process started.
     Within(NamespaceInit),
 }
 
 impl ProcessSpec {
-    /// The group of the job, and that of who watches it.
+    /// Returns the cgroups of the job and of its supervisor.
     fn groups(&self) -> Option<(Cgroup, Cgroup)> {
         let lease = Cgroup::at(self.group.clone().filter(|_| self.containment.root.is_none())?);
         Some((lease.child("job"), lease.child("self")))
     }
 
-    /// Spawns the job with its user, in the folder and the group that this process has.
+    /// Spawns the job as its user, in its working directory and in this process's cgroup.
     fn spawn(&self, pipes: JobPipes) -> io::Result<Child> {
         let none = || io::Error::from(rustix::io::Errno::NOENT);
         let (program, arguments) = self.command.split_first().ok_or_else(none)?;
@@ -87,7 +89,7 @@ impl ProcessSpec {
             pipes.hand_over(uid)?;
         }
         let mut command = if self.terminal {
-            // It begins a session, and with it a process group.
+            // The helper starts a session, which also creates a process group.
             Launcher::again().at_terminal(&self.command)?
         } else {
             let mut command = Command::new(program);
@@ -100,11 +102,11 @@ impl ProcessSpec {
         let Some(uid) = uid else { return command.spawn() };
         command.uid(uid).gid(uid);
         if self.containment.groups.is_empty() {
-            // Groups beyond it are given up with the user, before that of its own is taken.
+            // The standard library clears the supplementary groups when it changes the user.
             return command.spawn();
         }
-        // They are kept only if the spawning thread has the user already. Linux has users by thread, and children inherit
-        // them.
+        // Supplementary groups are only kept if the spawning thread already has the job's user. Linux tracks
+        // credentials per thread, and children inherit them.
         let spawned = std::thread::scope(|scope| {
             let become_and_spawn =
                 || privileges::become_user(uid, &self.containment.groups).and_then(|()| command.spawn());
@@ -124,7 +126,7 @@ impl ProcessSpec {
     }
 }
 
-/// Starts a job. Must be called once, from a process that does nothing else.
+/// Starts a job. Call this only once, from a process that does nothing else.
 pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, SpawnError> {
     let containment = &spec.containment;
     if let Some(limit) = &containment.memory {
@@ -138,7 +140,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         return NamespaceInit::start(spec, pipes).map(SpawnedJob::Within);
     }
     privileges::give_up(containment).map_err(SpawnError::Containment)?;
-    // A child begins in its parent's group, and this process has no other thread to be moved along.
+    // Enter the job's cgroup so that the child inherits it. This process has no other threads that would move too.
     let groups = spec.groups();
     if let Some((job, _)) = &groups {
         job.enter().map_err(SpawnError::Containment)?;
@@ -147,7 +149,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
     if let Some((_, own)) = &groups
         && let Err(error) = own.enter()
     {
-        // The job runs or does not, whichever group its supervisor is in.
+        // Failing to leave the job's cgroup does not affect the job.
         log::say(&format!("the supervisor stays in the job's group: {error}"));
     }
     child.map(SpawnedJob::Here).map_err(|error| match error.raw_os_error() {
@@ -158,7 +160,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
     })
 }
 
-/// Gives a folder of the agent's making to a job's user, and keeps all others out of it.
+/// Gives a directory that the agent created to a job's user, and removes everyone else's access.
 pub(crate) fn hand_over(folder: &Path, uid: Option<u32>) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(folder, flags, Mode::empty())?;
@@ -168,14 +170,14 @@ pub(crate) fn hand_over(folder: &Path, uid: Option<u32>) -> io::Result<()> {
     Ok(rustix::fs::fchmod(&opened, Mode::RWXU)?)
 }
 
-/// Lets every user pass through a folder of the agent's own, and see nothing of it.
+/// Lets all users traverse one of the agent's directories, but not list it.
 pub(crate) fn enterable(folder: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(folder, flags, Mode::empty())?;
     Ok(rustix::fs::fchmod(&opened, Mode::RWXU | Mode::XGRP | Mode::XOTH)?)
 }
 
-/// Leaves namespaces for new ones.
+/// Moves this process into new namespaces.
 #[expect(deprecated, reason = "unsafe only for tables of open files, which none of our flags concerns")]
 fn unshare(flags: UnshareFlags) -> io::Result<()> {
     assert!(!flags.contains(UnshareFlags::FILES), "see above");

@@ -1,12 +1,11 @@
-//! What a job's processes may do: rights that are given up for good before the job is executed.
+//! Permanently drops privileges and sets resource limits before a job is executed.
 //!
-//! They are given up by the process that spawns the job, since nothing can run between fork and exec; that process needs
-//! none of them for what it still has to do. The change of user itself is the spawn's.
+//! The process that spawns the job drops them, since no code can run between fork and exec, and that process no longer
+//! needs them. The user itself is changed as part of the spawn.
 //!
-//! Invariants
-//! * After [`give_up`], nothing that this process executes can gain a right that it does not hold.
+//! # Invariants
 //!
-//! Never here: namespaces.
+//! * After [`give_up`], no program that this process executes can gain a privilege that it does not have.
 
 use std::io;
 
@@ -19,18 +18,18 @@ use super::job_defaults::LEAST_PROCESSES;
 use super::job_process::Containment;
 use super::keyrings;
 
-/// What new files of a job are like unless it says otherwise: the same on every host, however the agent was started.
+/// The umask that jobs start with. It is the same on every host, however the agent was started.
 pub(super) const UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
 
-/// Prepares this process, and so what it spawns: umask and limits; with `privileges` given up, for good, also the way to
-/// any new one.
+/// Sets the umask and limits that this process's children inherit. If `containment.privileges` is set, also permanently
+/// prevents them from gaining privileges.
 pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
-    // The job is about to get a user of its own.
+    // This is true if the job will run as a dedicated user.
     let own_user = containment.uid.is_some();
     rustix::process::umask(UMASK);
     forbid_cores()?;
     if own_user {
-        // Counted by user, so it would mean something else for a user that is shared.
+        // The kernel counts processes per user, so the limit only makes sense for a dedicated user.
         set_limit(Resource::Nproc, containment.processes.unwrap_or(LEAST_PROCESSES))?;
     }
     if containment.privileges {
@@ -41,8 +40,8 @@ pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
     if containment.keyrings { keyrings::refuse() } else { Ok(()) }
 }
 
-/// Cores are written only if the job asks for it. It may not ask where cores go to a folder of the host's choice, which no
-/// step cleans; where they go to the working folder it may.
+/// Disables core dumps. The job may re-enable them if they go to its working directory, but not if they go to a host
+/// location that cleaning does not cover.
 pub(super) fn forbid_cores() -> io::Result<()> {
     let pattern = crate::os::kernel::text("/proc/sys/kernel/core_pattern").unwrap_or_else(|_| "/".to_owned());
     if pattern.starts_with(['/', '|']) {
@@ -52,18 +51,20 @@ pub(super) fn forbid_cores() -> io::Result<()> {
     Ok(rustix::process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum })?)
 }
 
-/// Gives this thread, and what it starts, this user with these further groups; it keeps no right of its own.
+/// Switches this thread, and anything that it spawns, to this user and these supplementary groups, dropping all its
+/// privileges.
 pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     let further: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
     let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
     let became = rustix::thread::set_thread_groups(&further)
         .and_then(|()| rustix::thread::set_thread_res_gid(group, group, group))
         .and_then(|()| rustix::thread::set_thread_res_uid(user, user, user));
-    // Not the system's own error: that would be the command's.
+    // Wrap the OS error, which would otherwise be mistaken for a failure of the job's command.
     became.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
 }
 
-/// Lets what this process starts open as many files as Docker's start script asks for: the root of a fresh root cannot raise a limit.
+/// Raises the hard limit on open files to what Docker's start script requests, because the root user of a fresh root
+/// cannot raise it.
 pub(super) fn allow_many_files() {
     const FILES: u64 = 1 << 20;
     let files = rustix::process::getrlimit(Resource::Nofile);
@@ -73,12 +74,12 @@ pub(super) fn allow_many_files() {
 }
 
 pub(super) fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
-    // A host that is stricter stays so.
+    // Keep the host's limit if it is stricter.
     let most = rustix::process::getrlimit(resource).maximum.map_or(most, |maximum| maximum.min(most));
     Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 
-/// Takes every capability from what is executed next. This process keeps those it has: a change of user drops them.
+/// Removes all capabilities from programs executed later. This process keeps its own until it changes user.
 fn give_up_capabilities(own_user: bool) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     if !sets.inheritable.is_empty() {
@@ -86,7 +87,7 @@ fn give_up_capabilities(own_user: bool) -> io::Result<()> {
         rustix::thread::set_capabilities(None, sets)?;
     }
     if own_user {
-        // It ends at the first number that this kernel does not know.
+        // Stop at the first capability number that this kernel does not know.
         for number in 0..u64::BITS {
             match rustix::thread::remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << number)) {
                 Ok(()) => {}

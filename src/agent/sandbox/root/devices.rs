@@ -1,8 +1,7 @@
-//! The devices of a root: those of the host that a job without a root could open, with the same access.
+//! Populates a fresh root's /dev with the host devices that an ordinary job could open, with the same access.
 //!
-//! Nodes belong to the host's root, who is nobody in there, so that a job cannot widen its access. It cannot make any itself.
-//!
-//! Never here: what is mounted in /dev, see `first`.
+//! The device nodes belong to the host's root user, which is unmapped inside the root, so a job cannot widen its
+//! access. It cannot create nodes either.
 
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::{fs, io};
 use rustix::fs::{CWD, FileType, Mode};
 use serde::{Deserialize, Serialize};
 
-/// Links that every /dev has.
+/// The standard symlinks in /dev.
 const LINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -19,24 +18,24 @@ const LINKS: [(&str, &str); 5] = [
     ("stderr", "/proc/self/fd/2"),
     ("ptmx", "pts/ptmx"),
 ];
-/// What a root has of its own.
+/// The entries of /dev that each root gets its own instance of.
 const OWN: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
-/// Folders within each other, as in `bus/usb/001`.
+/// The maximum depth of directories in /dev, as in `bus/usb/001`.
 const DEPTH: u32 = 4;
 
-/// A node.
+/// A device node to create in a fresh root.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Device {
-    /// Below /dev.
+    /// The node's path, relative to /dev.
     path: PathBuf,
     is_block: bool,
     number: u64,
-    /// Reading and writing, as the last digit of a mode.
+    /// The read and write permission bits, as one octal digit of a mode.
     access: u32,
 }
 
 impl Device {
-    /// Those in a host's /dev that are open to everybody or to one of these groups, sorted.
+    /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn open_to(dev: &Path, groups: &[u32]) -> Vec<Self> {
         let (mut found, mut folders) = (Vec::new(), vec![(PathBuf::new(), DEPTH)]);
         while let Some((folder, depth)) = folders.pop() {
@@ -63,7 +62,7 @@ impl Device {
     }
 }
 
-/// Fills an empty /dev, whose folders and links belong to this id.
+/// Populates an empty /dev. Its directories and symlinks get `owner` as their user and group.
 pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
     let give = |path: &Path| lchown(path, Some(owner), Some(owner));
     give(dev)?;
@@ -81,7 +80,7 @@ pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()>
     Ok(())
 }
 
-/// Makes a node with this mode, whatever the umask.
+/// Creates a device node with exactly this mode, regardless of the umask.
 pub(super) fn node(path: &Path, kind: FileType, number: u64, mode: u32) -> io::Result<()> {
     rustix::fs::mknodat(CWD, path, kind, Mode::empty(), number)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))

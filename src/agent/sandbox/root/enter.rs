@@ -1,17 +1,17 @@
-//! The way of a command into its lease's root.
+//! Moves a command into its lease's fresh root.
 //!
 //! ```text
-//!   supervisor: waits for the maker ──> once for the lease: /work, and HOME with its caches ──> init in the root's pid namespace
-//!   init: enters the job's group and all other namespaces ──> becomes root in there ──> job
+//!   supervisor: waits for the maker ──> once per lease: mounts /work, and HOME with its caches ──> init in the root's pid namespace
+//!   init: enters the job's cgroup and all other namespaces ──> becomes root there ──> job
 //! ```
 //!
-//! The lease's folders come last since a root may be older than its lease, and the caches in them go by the job's key.
+//! The lease's directories are mounted last, because a root may be created before its lease, and the caches in them
+//! depend on the job key.
 //!
-//! Invariants
-//! * No process in the root can look into one that is on its way in.
-//! * Only before the lease's first command is anything done in the root with the host's rights.
+//! # Invariants
 //!
-//! Never here: what happens to a job that runs, see `sandbox::init`.
+//! * No process in the root can inspect a process that is still entering it.
+//! * The host's privileges are only used in the root before the lease's first command.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,30 +32,32 @@ use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::{privileges, unshare};
 
-/// In a root's folder: it has the lease's folders.
+/// The marker file in a root's directory which shows that the lease's directories have been mounted.
 const GIVEN: &str = "given";
-/// Where the lease's folder is in the root for a moment, since an overlay takes its layers from one mount namespace.
+/// The temporary mount point of the lease's directory in the root. It is needed because an overlay's layers must all be
+/// in one mount namespace.
 const LENT: &str = "/run/.remuda-lease";
-/// `DEVPTS_SUPER_MAGIC` of linux/magic.h.
+/// The file system type of devpts (`DEVPTS_SUPER_MAGIC` in linux/magic.h).
 const DEVPTS: rustix::fs::FsWord = 0x1cd1;
 
-/// The root of a lease, and what of the lease is to be in it.
+/// A lease's fresh root, and the lease's files to mount in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RootPlace {
-    /// The root's folder and its group.
+    /// The root's directory on the host.
     pub(crate) folder: PathBuf,
     pub(crate) group: PathBuf,
     pub(crate) spec: RootSpec,
-    /// The lease's folder, with `work` and `home` in it.
+    /// The lease's directory, which contains `work` and `home`.
     pub(crate) lease: PathBuf,
     /// The file on the host in which the job may declare its worker unfit.
     pub(crate) outcome: PathBuf,
-    /// Whether `home` has caches, and takes them back.
+    /// Whether `home` contains caches, which are kept after the job.
     pub(crate) has_caches: bool,
 }
 
 impl RootPlace {
-    /// Waits until the root is made and has the lease's folders. Gives its first process.
+    /// Waits until the root has been created, and mounts the lease's directories in it if needed. Returns the root's
+    /// first process.
     pub(crate) fn ready(&self) -> io::Result<Id> {
         let lock = File::open(self.folder.join(LOCK))?;
         rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
@@ -65,7 +67,7 @@ impl RootPlace {
             None => return Err(io::Error::other("the lease's root was not completed")),
         };
         if !self.folder.join(GIVEN).try_exists()? {
-            // A thread of its own, which takes the root's mounts along when it ends.
+            // Use a temporary thread, because it has to enter the root's mount namespace.
             let given = std::thread::scope(|scope| scope.spawn(|| self.give_folders(first)).join());
             given.unwrap_or_else(|_| Err(io::Error::other("the thread that was to mount has failed")))?;
             crate::failpoint::hit("agent.root.after_folders");
@@ -87,7 +89,7 @@ impl RootPlace {
         let mounts = File::open(format!("/proc/{}/ns/mnt", first.pid))?;
         unshare(UnshareFlags::FS)?;
         rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
-        // Its file systems take no files of the host's root.
+        // Create files as the job's user, because the root's file systems cannot store files owned by the host's root.
         let as_job = |make: &dyn Fn() -> io::Result<()>| {
             let (user, group) = (rustix::fs::Uid::from_raw(self.spec.ids), rustix::fs::Gid::from_raw(self.spec.ids));
             rustix::thread::set_thread_res_gid(None, group, None)?;
@@ -109,7 +111,7 @@ impl RootPlace {
         home.and(as_job(&|| fs::remove_dir(LENT)))
     }
 
-    /// Lays the lease's `home` over the root's, which may have tools of the template in it.
+    /// Overlays the lease's `home` on the root's, which may contain tools from the template.
     fn cover_home(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME)).collect();
@@ -117,19 +119,20 @@ impl RootPlace {
         let below = below.into_iter().map(|point| Ok((point, tree(point, true)?))).collect::<io::Result<Vec<_>>>()?;
         let work = format!("{LENT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
-        // Whole files, since caches outlive the template.
+        // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
         overlay(HOME, &format!("lowerdir={HOME},upperdir={LENT}/home,workdir={work},{options}"))?;
         below.iter().try_for_each(|(point, mount)| place(mount, point))
     }
 
-    /// Opens the master of a new terminal of the root's own: one of the host's would have no name in there.
+    /// Opens the master side of a new terminal in the root. One of the host's terminals would have no device name
+    /// there.
     pub(crate) fn open_terminal(first: Id) -> io::Result<OwnedFd> {
         let root =
             rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS);
         let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).tried("/dev/pts")?;
-        // The job may have mounted anything there.
+        // Check the file system, because the job may have mounted something else there.
         if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS {
             return Err(io::Error::other("/dev/pts has no terminals"));
         }
@@ -137,16 +140,17 @@ impl RootPlace {
         Ok(rustix::fs::open(crate::os::open::proc_path(handle.as_fd()), flags, Mode::empty())?)
     }
 
-    /// Puts this process, and so what it starts, under the job's limits.
+    /// Moves this process into the job's cgroup and applies the job's limits, which its children inherit.
     pub(crate) fn enter_group(&self) -> io::Result<()> {
         let job = Cgroup::at(self.group.join("job"));
-        // The job may have moved all processes elsewhere, and removed it.
+        // Create the cgroup again, since the job may have emptied and removed it.
         job.child("init").create().and_then(|()| job.child("init").enter()).tried("cgroup")?;
         privileges::allow_many_files();
         set_limits(&job, self.spec.processes)
     }
 
-    /// Takes this process, which is in the root's pid namespace, into the others, as their root.
+    /// Joins the root's remaining namespaces and becomes their root user. This process must already be in the root's
+    /// pid namespace.
     pub(crate) fn enter(&self) -> io::Result<()> {
         use ThreadNameSpaceType as Kind;
         let hide = || rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
@@ -157,15 +161,15 @@ impl RootPlace {
         let first = rustix::process::pidfd_open(Pid::INIT, PidfdFlags::empty())?;
         rustix::thread::move_into_thread_name_spaces(first.as_fd(), all).tried("enter the root")?;
         ids::become_root()?;
-        // A change of user sets it as the host's settings say.
+        // Changing the user resets the dumpable flag to the host's default, so clear it again.
         Ok(hide()?)
     }
 }
 
-/// Sets the limits of a process in a root, whose job has this group.
+/// Applies the limits for a process in a fresh root. `job` is the job's cgroup.
 pub(super) fn set_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
     rustix::process::umask(privileges::UMASK);
     privileges::forbid_cores()?;
-    // That one counts for each user, and start scripts fail that try to raise it.
+    // Prefer the cgroup's limit, because RLIMIT_NPROC counts per user and breaks start scripts that try to raise it.
     if Path::exists(&job.path().join("pids.max")) { Ok(()) } else { privileges::set_limit(Resource::Nproc, processes) }
 }

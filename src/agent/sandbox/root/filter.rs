@@ -1,16 +1,15 @@
-//! A firewall rule in a root's own network, without which its containers reach nothing by TCP.
+//! Installs a firewall rule in a root's private network, without which containers in the root cannot use TCP.
 //!
-//! Older releases of pasta, Debian 12's among them, send segments without any flag. Sockets pass over those. But connection tracking
-//! takes them for invalid, so that the NAT of Docker or Podman does not hand them on; the root itself then answers with a reset, which
-//! ends the container's connection. So they are dropped, as `nft` would write it:
+//! Older releases of pasta, including Debian 12's, send TCP segments with no flags. Sockets ignore them, but connection
+//! tracking considers them invalid, so Docker's or Podman's NAT does not forward them. The root then responds with a
+//! reset, which closes the container's connection. The rule drops these segments. In `nft` syntax:
 //!
 //! ```text
 //!   table inet remuda { chain input { type filter hook input priority 0; iifname "eth0" tcp flags == 0 drop; }; }
 //! ```
 //!
-//! It is sent by netlink, since neither host nor template need have `nft`. The numbers are those of `linux/netfilter/nf_tables.h`.
-//!
-//! Never here: what a job may reach; that is the host's firewall's to say.
+//! The rule is sent over netlink, since neither the host nor the template may have `nft`. The constants come from
+//! `linux/netfilter/nf_tables.h`.
 
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, netlink};
 
@@ -21,7 +20,8 @@ const NEW_TABLE: u16 = NFTABLES << 8;
 const NEW_CHAIN: u16 = NEW_TABLE | 3;
 const NEW_RULE: u16 = NEW_TABLE | 6;
 
-/// In this process's network. A kernel without nftables refuses it, and the root works as it is.
+/// Installs the rule in this process's network namespace. Errors are ignored, since the root still works on a kernel
+/// without nftables.
 pub(super) fn drop_flagless_segments() {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
@@ -33,11 +33,11 @@ pub(super) fn drop_flagless_segments() {
 }
 
 fn batch() -> Vec<u8> {
-    // Each is loaded into register 1, and compared with that.
+    // Each value is loaded into register 1 and then compared.
     let meta = |key| expression("meta", &[number(1, 1), number(2, key)]);
     let equals = |value: &[u8]| expression("cmp", &[number(1, 1), number(2, 0), nested(3, &[attribute(1, value)])]);
     let [interface, protocol] = [meta(6), meta(16)];
-    // Byte 13 of the transport header.
+    // The TCP flags are in byte 13 of the transport header.
     let flags = expression("payload", &[number(1, 1), number(2, 2), number(3, 13), number(4, 1)]);
     let drop = expression("immediate", &[number(1, 0), nested(2, &[nested(2, &[number(1, 0)])])]);
     let rule = [interface, equals(b"eth0\0"), protocol, equals(&[6]), flags, equals(&[0]), drop];
@@ -52,7 +52,8 @@ fn batch() -> Vec<u8> {
     messages.concat()
 }
 
-/// `struct nlmsghdr` with NLM_F_REQUEST and NLM_F_CREATE, `struct nfgenmsg` for IPv4 and IPv6, and the attributes.
+/// Encodes a netlink message: a `struct nlmsghdr` with NLM_F_REQUEST and NLM_F_CREATE, a `struct nfgenmsg` for IPv4 and
+/// IPv6, and the attributes.
 fn message(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     let body = [&[1, 0][..], &NFTABLES.to_be_bytes(), &attributes.concat()].concat();
     let length = u32::try_from(16 + body.len()).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! The first process of a root: it puts the staged mounts in their places, leaves the host's files, runs the pool's `start`, and then
-//! reaps orphans until it is killed. With it the kernel ends all that is in the root.
+//! The first process (pid 1) of a fresh root. It moves the staged mounts into place, detaches from the host's files,
+//! runs the pool's `start` command, and then reaps orphans until it is killed. When it dies, the kernel kills
+//! everything in the root.
 //!
-//! The job can look into it like into any of its own processes. So it has nothing of the host: no variable, no open file, no right.
-//!
-//! Never here: jobs; each has an init of its own, see `enter`.
+//! The job can inspect this process like any of its own, so it keeps no environment variable, open file or privilege
+//! from the host. Each job also has its own init process (see `enter`).
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -27,21 +27,22 @@ use crate::os::record;
 use crate::os::signals::catch_ignored;
 use crate::sandbox::{interpreter, unshare};
 
-/// All that it says to the maker if the root is ready. Anything else is why not.
+/// The output that tells the maker process that the root is ready. Any other output is an error message.
 pub(super) const READY: &str = "ready";
-/// What `start` and its daemons print.
+/// The log file for the output of `start` and its daemons.
 const START_LOG: &str = "/var/log/remuda-start.log";
 
 mod limits {
     use std::time::Duration;
 
-    /// For `start`: a database that recovers, or images that are pulled. Longer is mostly a daemon in the foreground.
+    /// The timeout for `start`, long enough to recover a database or pull images. Exceeding it usually means that a
+    /// daemon is running in the foreground.
     pub(super) const START: Duration = Duration::from_secs(120);
-    /// Its last words, in the reason of a failure.
+    /// The number of bytes of `start`'s final output to include in a failure message.
     pub(super) const LAST_WORDS: u64 = 300;
 }
 
-/// Runs it, in the folder where the maker has staged the root.
+/// Runs the root's first process. The current directory must be the one in which the root was staged.
 pub(crate) fn first_process() -> ExitCode {
     if let Err(error) = lead() {
         let _ = write!(io::stdout(), "{error}");
@@ -55,7 +56,8 @@ fn lead() -> io::Result<()> {
     let job = Cgroup::at(fs::read_link(folder.join(GROUP))?);
     job.enter().tried("cgroup")?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS | UnshareFlags::NEWCGROUP)?;
-    // A group with processes hands no limits down, and the job is to limit its containers.
+    // Move to a child cgroup, because a cgroup with processes cannot delegate controllers, and the job must be able to
+    // limit its containers.
     job.child("init").enter().tried("cgroup")?;
     enter::set_limits(&job, spec.processes)?;
     move_in(&spec)?;
@@ -82,9 +84,9 @@ fn lead() -> io::Result<()> {
     })
 }
 
-/// Makes the overlay this process's `/`, with all its mounts, and this process its root.
+/// Makes the overlay and its mounts this process's `/`, and switches to the root user of the new namespace.
 fn move_in(spec: &RootSpec) -> io::Result<()> {
-    // Copies: mounts that were there before the user namespace can neither be moved nor become `/`.
+    // Clone the mounts, because those inherited from outside the user namespace cannot be moved or become `/`.
     let staged = points(spec).into_iter().enumerate();
     let staged = staged.map(|(number, (point, _))| Ok((point, tree(Path::new(&number.to_string()), true)?)));
     let mut mounts = staged.collect::<io::Result<Vec<(PathBuf, OwnedFd)>>>()?;
@@ -92,7 +94,8 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
     place(&root, OVERLAY)?;
     ids::become_root()?;
     rustix::process::fchdir(&root)?;
-    // Before the host's files are left: the kernel gives a /proc or /sys only where another one is in sight.
+    // Create these before detaching from the host, because the kernel only allows mounting /proc or /sys while another
+    // instance is visible.
     let own = [
         ("/proc", "proc", ""),
         ("/sys", "sysfs", ""),
@@ -101,7 +104,7 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
         ("/dev/shm", "tmpfs", "mode=1777"),
         ("/dev/mqueue", "mqueue", ""),
         ("/run", "tmpfs", "mode=0755"),
-        // For the same reason: `ip netns exec` unmounts /sys before it mounts its own.
+        // Keep a second sysfs for the same reason: `ip netns exec` unmounts /sys before mounting its own.
         ("/run/.sys", "sysfs", ""),
     ];
     let is_wanted =
@@ -113,7 +116,8 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
     rustix::mount::unmount(".", UnmountFlags::DETACH)?;
     std::env::set_current_dir("/")?;
 
-    // Packages make their folders in /run when they are installed, and expect systemd to make them again. Files there are stale.
+    // Recreate the directories in /run, which packages create at installation and expect systemd to restore. Files
+    // there are stale.
     let in_run = fs::read_dir("/run").into_iter().flatten().flatten();
     let in_run = in_run.filter_map(|entry| Some((entry.path(), entry.metadata().ok().filter(fs::Metadata::is_dir)?)));
     let in_run: Vec<_> = in_run.collect();
@@ -126,7 +130,7 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
         let _ = chown(folder, Some(was.uid()), Some(was.gid()));
         fs::set_permissions(folder, was.permissions())?;
     }
-    // As systemd has it, and container engines expect.
+    // Make the mounts shared, as systemd does and container engines expect.
     Ok(rustix::mount::mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)?)
 }
 
@@ -143,7 +147,7 @@ fn new_mount(kind: &str, options: &str) -> io::Result<OwnedFd> {
     Ok(rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags)?)
 }
 
-/// Makes a folder, also in place of a link to a disk that the template lacks.
+/// Creates a directory, replacing any dangling symlink on its path, such as one to a disk that the template lacks.
 fn make_folder(folder: &Path) -> io::Result<()> {
     if let Some(link) = folder.ancestors().find(|part| part.is_symlink() && !part.exists()) {
         fs::remove_file(link)?;
@@ -151,7 +155,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder)
 }
 
-/// Gives the root its name, and the files and folders that programs take for granted.
+/// Sets the root's host name, and creates the files and directories that programs expect.
 fn furnish(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
     for folder in ["/etc", "/var/log", "/run/lock", HOME, WORK] {
@@ -162,18 +166,18 @@ fn furnish(spec: &RootSpec) -> io::Result<()> {
     for (file, text) in
         [("/etc/hostname", &name), ("/etc/hosts", &spec.network.hosts), ("/etc/resolv.conf", &spec.network.resolvers)]
     {
-        // It may be a link into the /run of another host.
+        // Remove the file first, since it may be a symlink into another host's /run.
         let _ = fs::remove_file(file);
         fs::write(file, text).tried(file)?;
     }
     if spec.network.is_own {
-        // Newer distributions' `ping` has no rights of its own.
+        // On newer distributions, `ping` has no capabilities and relies on this setting.
         let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", IDS - 1));
     }
     Ok(())
 }
 
-/// Runs the pool's `start` to its end. What it has put in the background stays.
+/// Runs the pool's `start` command to completion. Processes that it put in the background keep running.
 async fn start(spec: &RootSpec) -> io::Result<()> {
     let Some((program, arguments)) = spec.start.split_first() else { return Ok(()) };
     let _ = fs::remove_file(START_LOG);

@@ -1,8 +1,7 @@
-//! The user namespace of a root, in which a range of the host's ids appears as those from 0 on.
+//! Creates a fresh root's user namespace, which maps a range of host IDs to the IDs starting at 0.
 //!
-//! A namespace is made by a process that enters it. The maker cannot yet, so a helper does, and ends once the maker has it open.
-//!
-//! Never here: which range a worker has, see `host::root_ids`.
+//! A namespace is created by a process that enters it. The maker process cannot do that yet, so a helper does, and
+//! exits once the maker has opened the namespace. `host::root_ids` assigns each worker's range.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -14,19 +13,20 @@ use rustix::thread::UnshareFlags;
 use super::Tried as _;
 use crate::sandbox::{HelperTask, Launcher};
 
-/// Ids of a root. Archives and images have owners far above 65,535, and `useradd` gives each user 65,536 more for containers.
+/// The number of user and group IDs in a fresh root. Archives and images use IDs far above 65,535, and `useradd`
+/// reserves another 65,536 per user for containers.
 pub(crate) const IDS: u32 = 1 << 20;
 
 const ENTERED: &str = "entered";
 
-/// A user namespace, and a network that belongs to it.
+/// A user namespace and, optionally, a network namespace that it owns.
 pub(super) struct Namespaces {
     pub(super) user: File,
     pub(super) network: Option<File>,
 }
 
 impl Namespaces {
-    /// Makes one in which the ids from `outside` on appear as those from `inside` on.
+    /// Creates a user namespace in which the host IDs starting at `outside` appear as those starting at `inside`.
     pub(super) fn make(inside: u32, outside: u32, network: bool) -> io::Result<Self> {
         let mut command = Launcher::again().command(&HelperTask::HoldNamespaces { network })?;
         let mut holder = command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -50,7 +50,7 @@ impl Namespaces {
     }
 }
 
-/// What the helper does: enters new namespaces, says so, and stays until its input ends.
+/// Runs the helper task that enters new namespaces, reports that it has, and waits until its input closes.
 pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
     let flags = if network { UnshareFlags::NEWUSER | UnshareFlags::NEWNET } else { UnshareFlags::NEWUSER };
     let said = crate::sandbox::unshare(flags).map_or_else(|error| error.to_string(), |()| ENTERED.to_owned());
@@ -63,7 +63,7 @@ pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
     ExitCode::from(u8::from(held().is_err()))
 }
 
-/// Makes this process the root of the user namespace that it is in, with nothing left of the host's root.
+/// Makes this process the root user of its user namespace, dropping the groups and keyring that it had on the host.
 pub(super) fn become_root() -> io::Result<()> {
     rustix::thread::set_thread_groups(&[])
         .and_then(|()| rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT))

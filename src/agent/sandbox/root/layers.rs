@@ -1,15 +1,13 @@
-//! The mounts of a root that need the host's rights. The maker stages them side by side in its own mount namespace, and the first
-//! process puts them in their places.
+//! Creates the mounts of a fresh root that require the host's privileges. The maker process stages them side by side in
+//! its own mount namespace, and the root's first process moves them into place.
 //!
 //! ```text
-//!   base, prepared   the template, with its owners mapped to the root's ids ─┐
-//!   disk             the root's folder, or a file system in a file there ────┴─> root: the overlay
+//!   base, prepared   the template, with its owners mapped to the root's IDs ─┐
+//!   disk             the root's directory, or a file system image in it ─────┴─> root: the overlay
 //!   0, 1, ...        one for each of `points`
 //! ```
 //!
-//! The kernel locks what is mounted here for the namespaces below: a job cannot make it writable, or look beneath it.
-//!
-//! Never here: paths in the template.
+//! The kernel locks these mounts in child namespaces, so a job cannot make them writable or see what is beneath them.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -27,11 +25,13 @@ use super::ids::Namespaces;
 use super::{BASE, PREPARED, RootSpec, Tried as _, WORK, devices};
 use crate::os::syscalls::mount_setattr;
 
-/// The overlay, among what is staged.
+/// The name of the staged overlay mount.
 pub(super) const OVERLAY: &str = "root";
-/// Folders of the template can be renamed, `chown` copies no data, and nothing is synced: no root outlives a crash.
+/// The overlay's mount options. They allow renaming template directories, make `chown` copy no data, and skip syncing,
+/// since no root survives a crash.
 const OPTIONS: &str = "redirect_dir=on,metacopy=on,index=off,xino=auto,volatile";
-/// Plain folders with their modes. Container engines make overlays there, which an overlay does not carry.
+/// The directories, with their modes, that bypass the overlay. Container engines create overlays in them, which cannot
+/// be stacked on another overlay.
 const PLAIN: [(&str, u32); 5] = [
     ("/tmp", 0o1777),
     ("/var/tmp", 0o1777),
@@ -40,19 +40,20 @@ const PLAIN: [(&str, u32); 5] = [
     ("/var/lib/containers", 0o755),
 ];
 
-/// What is mounted at a point.
+/// The source of a mount in a fresh root.
 pub(super) enum Source {
-    /// A folder of the root's disk, with this mode.
+    /// A directory on the root's disk, with this mode.
     Plain(u32),
     Devices,
-    /// The host's /sys: one of its own goes with a network of its own.
+    /// The host's /sys. A root only gets its own if it has a private network.
     Sys,
-    /// The host's folder of the same path. Owners are not mapped: the job's root must not read what only the host's may.
+    /// The host directory at the same path, read-only. Owners are not mapped, so that the job's root user cannot read
+    /// files reserved for the host's.
     Shown,
     Further,
 }
 
-/// The points in a root at which something staged is mounted, outer ones first.
+/// Returns the mount points in a root and their sources, parents first.
 pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
     let work = (spec.size_bytes > 0).then_some((WORK, 0o755));
     let plain = PLAIN.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
@@ -64,7 +65,7 @@ pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
     points
 }
 
-/// Stages all of a root in the current folder, which is empty and below the root's `folder`.
+/// Stages all of a root's mounts in the current directory, which must be empty and inside the root's `directory`.
 pub(super) fn stage(folder: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
     mapped(&spec.template.join(BASE), BASE, user)?;
     if let Some(owner) = spec.prepared_by {
@@ -111,7 +112,7 @@ pub(super) fn overlay(point: &str, options: &str) -> io::Result<()> {
     Ok(rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str())?)
 }
 
-/// A copy of what is at a path, in no place yet. `whole`: with the mounts below it.
+/// Returns a detached clone of the mount at `path`. If `recursive` is set, the clone includes the mounts below it.
 pub(super) fn tree(path: &Path, whole: bool) -> io::Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     flags.set(OpenTreeFlags::AT_RECURSIVE, whole);
@@ -130,7 +131,7 @@ fn bind(folder: &Path, name: &str, flags: MountAttrFlags, whole: bool) -> io::Re
     place(&tree, name)
 }
 
-/// Stages a layer whose owners appear as they would in this user namespace.
+/// Stages a template layer, with its file owners mapped through this user namespace.
 fn mapped(layer: &Path, name: &str, user: &File) -> io::Result<()> {
     let tree = tree(layer, false).tried(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
@@ -143,7 +144,7 @@ fn mapped(layer: &Path, name: &str, user: &File) -> io::Result<()> {
     place(&tree, name)
 }
 
-/// The kernel says "invalid" both of what it is too old for and of a file system that lacks something.
+/// Explains an EINVAL, which can mean either that the kernel is too old or that the file system lacks a feature.
 fn unsupported(what: &str) -> io::Error {
     lacking(&rustix::system::uname().release().to_string_lossy(), what)
 }
@@ -158,8 +159,8 @@ fn lacking(release: &str, what: &str) -> io::Error {
     })
 }
 
-/// Stages the root's disk. One of a given size is a file system in a sparse file, which works on every host; project quotas would need
-/// a mount option that few have.
+/// Stages the root's writable disk. A size-limited disk is a file system in a sparse file, which works on every host,
+/// whereas project quotas need a mount option that few hosts set.
 fn disk(folder: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir(folder.join("disk"))?;
     if size_bytes == 0 {

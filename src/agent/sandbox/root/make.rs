@@ -1,12 +1,12 @@
-//! The maker: the process that makes one root, says what came of it, and ends.
+//! The *maker*: a helper process that creates one fresh root, records the result and exits.
 //!
-//! It needs nothing of the agent, which may die meanwhile. Its standard input holds the root's lock, so that whoever waits for the
-//! root goes on when the maker ends, in whichever way.
+//! It does not depend on the agent, which may crash in the meantime. Its standard input holds the root's lock, so
+//! anyone waiting for the root continues when the maker exits, however that happens. Cleaning removes whatever it
+//! created, even after a failure.
 //!
-//! Invariants
-//! * It is in the token's group before it starts anything.
+//! # Invariants
 //!
-//! Never here: removing what it has made; cleaning does that, also after a failure.
+//! * The maker enters the token's cgroup before it starts any process.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -27,10 +27,11 @@ use crate::os::process::Id;
 use crate::os::{process, record};
 use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 
-/// What the job may hand on to groups of its own, as container engines do, as far as the host has it.
+/// The cgroup controllers delegated to the job, where the host has them. Container engines use them for their own
+/// cgroups.
 const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
-/// Makes the root of this folder, in this group.
+/// Creates the fresh root described in `directory`, in the cgroup `group`.
 pub(crate) fn make(folder: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
     let ready = made(folder, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
@@ -59,7 +60,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
     }
     privileges::allow_many_files();
 
-    // From here on without any right over the host, but as the owner of its root's files.
+    // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
     move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the ids")?;
     let (log, mut pasta) = (folder.join("pasta.log"), None);
@@ -84,7 +85,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
         return Err(io::Error::other(format!("pasta gives no network: {}", lines.next_back().unwrap_or_default())));
     }
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
-    // The end of its input says that the network is there.
+    // Closing its input tells the first process that the network is ready.
     drop(first.stdin.take());
     let mut said = Vec::new();
     said_by.read_to_end(&mut said)?;
@@ -95,9 +96,10 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
     }
 }
 
-/// Enters the maker's group, and makes the job's. That one has the limits, and what is below it belongs to the job.
+/// Enters the maker's cgroup and creates the job's. The job's cgroup has the limits, and everything below it is
+/// delegated to the job.
 fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
-    // While it is still in the agent's group, by which the unit is known.
+    // Do this while still in the agent's cgroup, which identifies the systemd unit.
     for name in CONTROLLERS {
         crate::os::cgroup::enable_controller(group.path(), name);
     }
@@ -109,12 +111,12 @@ fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
             chown(group.join(own), Some(spec.ids), Some(spec.ids))?;
         }
     }
-    // Without that controller each of its processes has a limit, see `enter`.
+    // Without the pids controller, each process gets an rlimit instead (see `enter`).
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
     spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)))
 }
 
-/// Has the next program keep all rights over the user namespace, in which its user is not root yet.
+/// Lets the next executed program keep all capabilities in the user namespace, where its user is not yet root.
 fn pass_on_all_rights() -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;

@@ -1,26 +1,28 @@
-//! A fresh root: an overlay over a template, in namespaces in which the job is root.
+//! Fresh roots: an overlay on a template, in namespaces where the job is root.
 //!
-//! A root belongs to a lease, not to one command. It is made by a process of its own, ahead of the lease or when that needs it, and
-//! lives as long as its first process. Each command enters it.
+//! A root belongs to a lease rather than to one command. A separate process, the *maker*, creates it either before the
+//! lease or on demand, and it lives as long as its first process. Each command enters it.
 //!
 //! ```text
-//!   agent ──> maker ──> user and network namespace     `ids`
-//!               │ mounts what needs the host's rights  `layers`, `devices`
-//!               ├──> pasta                             `network`
-//!               └──> first process: leaves the host's files, runs `start`, reaps          `first`
-//!   supervisor: waits for the maker, gives the root the lease's folders ──> init: enters ──> job     `enter`
+//!   agent ──> maker ──> user and network namespace           `ids`
+//!               │ creates mounts that need host privileges   `layers`, `devices`
+//!               ├──> pasta                                   `network`
+//!               └──> first process: detaches from the host's files, runs `start`, reaps          `first`
+//!   supervisor: waits for the maker, mounts the lease's directories ──> init: enters ──> job     `enter`
 //!
-//!   leases/<token>/root/  spec.json   what is to be made         lock    held by the maker until it ends
-//!                         made.json   what came of it            disk/   all that is written
-//!   <group of the token>/ root        maker and pasta            job     the limits; what the job sees as /sys/fs/cgroup
+//!   leases/<token>/root/   spec.json   the root to create     lock    held by the maker until it exits
+//!                          made.json   the result             disk/   everything that is written
+//!   <cgroup of the token>/ root        maker and pasta        job     the limits; the job's /sys/fs/cgroup
 //! ```
 //!
-//! Invariants
-//! * Nothing is mounted on the host, and every process is in the token's group: to end these and remove the folder leaves nothing.
-//! * No path of a template is followed with the host's rights or from the host's `/`.
-//! * All that a job writes belongs to ids that nobody else has, below a folder that only root may enter.
+//! Templates, and the decision to create a root, belong to `roots`.
 //!
-//! Never here: templates, and when a root is made; see `roots`.
+//! # Invariants
+//!
+//! * Nothing is mounted on the host, and every process is in the token's cgroup. Killing those and removing the
+//!   directory leaves nothing behind.
+//! * No path in a template is resolved with the host's privileges or from the host's `/`.
+//! * Everything that a job writes is owned by IDs that nobody else has, under a directory that only root may enter.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -50,76 +52,77 @@ pub(crate) use ids::{IDS, hold_namespaces};
 pub(crate) use make::make;
 pub(crate) use network::Network;
 
-/// In a lease's folder, that of a root; and in the lease's group, that of its maker.
+/// The name of a root's directory within a lease's directory, and of the maker's cgroup within the lease's cgroup.
 pub(crate) const ROOT: &str = "root";
-/// In a root's folder.
+/// The file in a root's directory that holds its [`RootSpec`].
 pub(crate) const SPEC: &str = "spec.json";
 pub(crate) const LOCK: &str = "lock";
 const MADE: &str = "made.json";
-/// In a root's folder: a link to the job's group, for the first process, whose arguments the job can read.
+/// The symlink in a root's directory that points to the job's cgroup. The first process reads it from there because the
+/// job can see that process's arguments.
 const GROUP: &str = "group";
-/// In a root's folder: what was written over the template.
+/// The overlay's upper layer, relative to a root's directory. It holds everything written on top of the template.
 pub(crate) const UPPER: &str = "disk/upper";
-/// In a template's folder: the system, and what `prepare` has written over it.
+/// The subdirectory of a template that holds the base system.
 pub(crate) const BASE: &str = "base";
 pub(crate) const PREPARED: &str = "prepared";
 
-/// The job's working folder and HOME.
+/// The job's working directory in a fresh root.
 pub(crate) const WORK: &str = "/work";
 pub(crate) const HOME: &str = "/root";
-/// Where a job whose working folder is on a disk of its own may declare its worker unfit.
+/// The file in which a job may declare its worker unfit, if its working directory is on a separate disk.
 pub(crate) const OUTCOME_APART: &str = "/run/remuda-outcome";
 
-/// What a root is made of. One that was made ahead serves a job only if this is the same.
+/// The specification of a fresh root. A root created in advance is only given to a job if the specifications are equal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootSpec {
-    /// The template's folder.
+    /// The template's directory.
     pub(crate) template: PathBuf,
-    /// The first of the ids that own its prepared layer, if it has one.
+    /// The first ID of the range that owns the template's prepared layer, if it has one.
     pub(crate) prepared_by: Option<u32>,
-    /// The first of the root's own ids.
+    /// The first host ID of the range that is mapped into the root.
     pub(crate) ids: u32,
     pub(crate) host_name: String,
     pub(crate) network: Network,
-    /// Folders of the host that can be read, and those that can be written.
+    /// The host directories to mount read-only.
     pub(crate) show: Vec<PathBuf>,
     pub(crate) further: Vec<PathBuf>,
     pub(crate) devices: Vec<Device>,
-    /// The size of a disk of its own; zero for none.
+    /// The size of the root's separate disk, or zero if it has none.
     pub(crate) size_bytes: u64,
     pub(crate) processes: u64,
     pub(crate) memory: Option<MemoryLimit>,
     pub(crate) start: Vec<String>,
-    /// What `start` and all jobs begin with.
+    /// The initial environment of `start` and of every job.
     pub(crate) env: BTreeMap<String, String>,
-    /// It is made for `prepare`, whose folders in /run are to stay.
+    /// Whether the root is for running `prepare`, whose directories in /run must be kept.
     pub(crate) is_to_prepare: bool,
 }
 
-/// `made.json`.
+/// The result of creating a root, as stored in `made.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Made {
-    /// It is ready, for as long as this process lives.
+    /// The root is ready, and stays usable while the process `first` is alive.
     Ready { boot_id: String, first: Id },
-    /// Why there is none.
+    /// Creating the root failed with this error message.
     Failed(String),
 }
 
 impl Made {
-    /// What came of the root in this folder; none while its maker is at work, or if that was killed.
+    /// Reads the result for the root in this directory. Returns `None` if its maker is still running or was killed.
     pub(crate) fn read(folder: &Path) -> Option<Self> {
         record::read(&folder.join(MADE)).ok().flatten()
     }
 
-    /// The first process of a root that lives.
+    /// Returns the root's first process, if the root is alive.
     pub(crate) fn living(&self) -> Option<Id> {
         let Self::Ready { boot_id, first } = self else { return None };
         (process::boot_id().is_ok_and(|now| now == *boot_id) && process::is_alive(*first)).then_some(*first)
     }
 }
 
-/// Names in an error what was tried.
+/// Adds the attempted operation to an error's message.
 trait Tried<T> {
     fn tried(self, what: impl Display) -> io::Result<T>;
 }

@@ -1,12 +1,13 @@
-//! The network of a root: the host's, or one of its own, from which `pasta` opens ordinary connections with the root's ids.
+//! Sets up a fresh root's network: either the host's, or a private one from which `pasta` opens ordinary connections
+//! under the root's IDs.
 //!
-//! Nothing changes on the host, neither routes nor firewall. The root has an address of its own. By default pasta would give it the
-//! host's, and then no service on the host, such as a proxy or a resolver, could be reached by that.
+//! The host's routes and firewall are not changed. The root gets its own address, because by default pasta would copy
+//! the host's, making services at that address, such as a proxy or resolver, unreachable.
 //!
-//! Invariants
-//! * No port is passed on in either direction, and no address leads to the host's loopback, except to its resolver.
+//! # Invariants
 //!
-//! Never here: making the namespace, see `ids`.
+//! * No port is forwarded in either direction, and no address reaches the host's loopback interface except for its DNS
+//!   resolver.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,33 +24,34 @@ use serde::{Deserialize, Serialize};
 use super::{Tried as _, devices};
 use crate::os::kernel;
 
-/// Of 192.0.0.0/29, which RFC 7335 keeps for use within a host: no network of a user's has these.
+/// The root's address. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host, so it cannot clash with a
+/// user's network.
 const ADDRESS: &str = "192.0.0.2";
 const GATEWAY: &str = "192.0.0.1";
-/// Stands for a resolver on the host's loopback, such as systemd-resolved.
+/// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
 const RESOLVER: &str = "192.0.0.3";
-/// Without these pasta joins the ports of the root with those of the host's loopback, and has the gateway lead there.
+/// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
 const APART: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
 const TUN: &str = "/dev/net/tun";
 
-/// How a root is connected.
+/// The network configuration of a fresh root.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Network {
-    /// Whether it has a network of its own.
+    /// Whether the root has a private network.
     pub(super) is_own: bool,
-    /// An interface of the host's with a route of IPv4, and whether there is a way out by IPv6. Without either it has only a loopback.
+    /// A host interface that has an IPv4 route. Without this or IPv6, the root only has a loopback interface.
     interface: Option<String>,
     has_ipv6: bool,
-    /// Its /etc/hosts and /etc/resolv.conf.
+    /// The contents of the root's /etc/hosts.
     pub(super) hosts: String,
     pub(super) resolvers: String,
 }
 
 impl Network {
-    /// That of a root with this name, as the host's network is now.
+    /// Builds the configuration for a root with this host name, from the host's current network.
     pub(crate) fn of_host(is_own: bool, name: &str) -> Self {
         let read = |path: &str| String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned();
-        // `sudo` and Java look their host's name up.
+        // `sudo` and Java look up their own host name.
         let hosts = format!("127.0.0.1 localhost\n{}\n127.0.1.1 {name}\n", read("/etc/hosts").trim_end());
         let resolvers = read("/etc/resolv.conf");
         if !is_own {
@@ -66,12 +68,13 @@ impl Network {
         }
     }
 
-    /// Whether pasta has anything to do.
+    /// Returns `true` if the root has a private network with outside access, which requires pasta.
     pub(super) fn leads_out(&self) -> bool {
         self.is_own && (self.interface.is_some() || self.has_ipv6)
     }
 
-    /// Starts pasta for this network namespace. The process ends when the network is ready, and leaves another to serve it.
+    /// Starts pasta for this network namespace. The returned process exits once the network is ready, leaving a daemon
+    /// to serve it.
     pub(super) fn connect(&self, namespace: &File, log: File) -> io::Result<Child> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let folders = std::env::split_paths(&path).chain(["/usr/bin".into()]);
@@ -82,29 +85,31 @@ impl Network {
         pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(APART);
         if let Some(interface) = &self.interface {
             pasta.args(["--address", ADDRESS, "--netmask", "29", "--gateway", GATEWAY]);
-            // Only where it is needed: older releases give all answers of the host's first resolver this address.
+            // Forward DNS only if needed, because older releases rewrite all responses from the host's first resolver
+            // to this address.
             if self.resolvers.contains(RESOLVER) {
                 pasta.args(["--dns-forward", RESOLVER]);
             }
             if !self.has_ipv6 {
-                // It would look for a default route, which a host in a closed network need not have.
+                // Name the interface, because pasta would look for a default route, which a host on an isolated network
+                // may lack.
                 pasta.args(["--ipv4-only", "--interface", interface]);
             }
         }
-        // As standard input, since newer releases close all other files first.
+        // Pass the namespace as standard input, since newer releases close all other descriptors at startup.
         pasta.args(["--netns-only", "--no-netns-quit", "--netns", "/proc/self/fd/0"]).stdin(namespace.try_clone()?);
         pasta.env_clear().current_dir("/").stdout(log.try_clone()?).stderr(log).uid(0).gid(0).spawn().tried("pasta")
     }
 }
 
-/// The interface of the default route in /proc/net/route, else of any.
+/// Returns the interface of the default route in /proc/net/route, or else that of any route.
 fn interface(routes: &str) -> Option<String> {
     let routes = routes.lines().skip(1).filter_map(|route| route.split_once('\t')).filter(|(name, _)| *name != "*");
     routes.min_by_key(|(_, route)| !route.starts_with("00000000")).map(|(name, _)| name.to_owned())
 }
 
-/// A host's resolv.conf, as it works from another network namespace. Of resolvers on the loopback pasta leads to the host's first
-/// one alone.
+/// Rewrites a host's resolv.conf for use in another network namespace. pasta can only reach a loopback resolver if it
+/// is the host's first one.
 fn reachable(resolvers: &str) -> String {
     let server = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
     let first = resolvers.lines().filter_map(server).find(IpAddr::is_ipv4);
@@ -116,7 +121,8 @@ fn reachable(resolvers: &str) -> String {
     lines.collect()
 }
 
-/// Lets pasta make its interface where the host's node for that is root's alone. In the maker's own mounts.
+/// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the maker's
+/// mount namespace.
 pub(super) fn open_tun(staging: &Path) -> io::Result<()> {
     let tun = fs::metadata(TUN).tried(format_args!("root.network = \"own\" needs {TUN}"))?;
     if tun.mode() & 0o006 != 0o006 {
@@ -126,12 +132,12 @@ pub(super) fn open_tun(staging: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Brings up the loopback of this process's network, which is new.
+/// Brings up the loopback interface in this process's new network namespace.
 pub(super) fn raise_loopback() -> io::Result<()> {
     const REQUEST: u16 = 1;
     const NEW_LINK: u16 = 16;
     let (index, up) = (1_u32.to_ne_bytes(), libc::IFF_UP.to_ne_bytes());
-    // `struct nlmsghdr` and `struct ifinfomsg` of rtnetlink(7).
+    // The message is a `struct nlmsghdr` followed by a `struct ifinfomsg` (see rtnetlink(7)).
     let header = [&32_u32.to_ne_bytes()[..], &NEW_LINK.to_ne_bytes(), &REQUEST.to_ne_bytes(), &[0; 8]].concat();
     let message = [&header[..], &[0; 4], &index, &up, &up].concat();
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
