@@ -337,7 +337,7 @@ pub(super) fn withdraw(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
             Err(_) => Vec::new(),
         };
         for entry in inside {
-            tracing::info!(path = %path.display(), "taken out of a template: the host has closed it");
+            tracing::info!(path = %path.display(), "removed a file from a template because it is no longer world-readable on the host");
             if entry.symlink_metadata()?.is_dir() { fs::remove_dir_all(entry) } else { fs::remove_file(entry) }?;
         }
     }

@@ -95,7 +95,7 @@ pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Resul
     let holds = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
     if holds(folder, host.state()) || holds(host.state(), folder) {
         let words =
-            format!("{setting}: {} holds the agent's state_dir or lies in it, with its secrets", folder.display());
+            format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
         return Err(io::Error::other(words));
     }
     Ok(())
@@ -122,7 +122,7 @@ pub(super) fn check_base(base: &Path, from: &str) -> io::Result<()> {
     let why = match () {
         () if has(&["bin", "usr", "sbin", "nix"]) => return Ok(()),
         () if has(&["manifest.json", "oci-layout"]) => "has layers, as `docker save` writes them: use `docker export`",
-        () => "has no bin or usr at its top, so it is no root file system",
+        () => "has no bin or usr directory at its top level, so it is not a root file system",
     };
     Err(io::Error::other(format!("root.from: {from} {why}")))
 }

@@ -87,7 +87,7 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     descriptors.extend(pipes.stdin.as_ref().map(AsFd::as_fd));
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::DESCRIPTORS))];
     let mut with = SendAncillaryBuffer::new(&mut space);
-    assert!(with.push(SendAncillaryMessage::ScmRights(&descriptors)), "there is space for so many");
+    assert!(with.push(SendAncillaryMessage::ScmRights(&descriptors)), "the ancillary buffer must fit all descriptors");
     rustix::net::sendmsg(socket, &[IoSlice::new(b"spec")], &mut with, SendFlags::NOSIGNAL)?;
     Ok(())
 }
@@ -104,7 +104,7 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
     });
     let mut received: Vec<OwnedFd> = received.flatten().collect();
     if !(limits::DESCRIPTORS - 1..=limits::DESCRIPTORS).contains(&received.len()) {
-        return Err(io::Error::other("no spec came"));
+        return Err(io::Error::other("did not receive the job's spec"));
     }
     let stdin = (received.len() == limits::DESCRIPTORS).then(|| received.pop()).flatten();
     let mut next = || received.pop().ok_or_else(|| io::Error::other("a descriptor is missing"));

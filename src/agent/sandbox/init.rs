@@ -124,7 +124,7 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
         None => uncontained(error),
     })?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| uncontained(io::Error::other("a child without a number")))
+    pid.ok_or_else(|| uncontained(io::Error::other("the child process has no valid pid")))
 }
 
 /// The state of the init process once the job is running.
@@ -210,7 +210,7 @@ impl Init {
 /// Kills the job, its descendants and any orphans that this process has adopted.
 fn end_job() {
     if let Err(error) = process::own().and_then(process::kill_tree) {
-        log::say(&format!("the job goes on without a supervisor: {error}"));
+        log::say(&format!("cannot kill the job after its supervisor exited: {error}"));
     }
 }
 

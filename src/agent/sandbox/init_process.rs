@@ -118,7 +118,7 @@ impl NamespaceInit {
             Line::Waiting(line) => channel::send_signal(line, number),
         };
         if let Err(error) = sent {
-            log::say(&format!("signal {number} is lost: {error}"));
+            log::say(&format!("cannot forward signal {number} to the job: {error}"));
         }
     }
 }
@@ -164,7 +164,7 @@ fn ends_killed(pid: Pid) -> bool {
 
 fn spawn(command: &mut Command) -> io::Result<Pid> {
     let pid = i32::try_from(command.spawn()?.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| io::Error::other("a child without a number"))
+    pid.ok_or_else(|| io::Error::other("the child process has no valid pid"))
 }
 
 /// The capabilities needed to set up and enter a job's file system view.

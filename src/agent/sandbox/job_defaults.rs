@@ -118,7 +118,7 @@ fn number_of(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));
     found.flatten().or_else(|| name.parse().ok()).ok_or_else(|| {
-        let words = format!("there is no group `{name}` in /etc/group; of a directory service's give the number");
+        let words = format!("there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID");
         io::Error::new(io::ErrorKind::NotFound, words)
     })
 }

@@ -120,7 +120,7 @@ impl Launcher {
         }
         tracing::warn!(
             program = %program.display(),
-            "cannot use this supervisor, which is not of the agent's build: jobs start more slowly"
+            "ignoring a supervisor from a different build than the agent; jobs will start more slowly"
         );
         None
     }

@@ -112,7 +112,7 @@ impl ProcessSpec {
                 || privileges::become_user(uid, &self.containment.groups).and_then(|()| command.spawn());
             scope.spawn(become_and_spawn).join()
         });
-        spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that was to start the job has failed")))
+        spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that starts the job panicked")))
     }
 
     /// Names the missing interpreter or loader, if that is why [`Self::spawn`] failed with `error`.

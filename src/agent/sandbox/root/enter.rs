@@ -69,7 +69,7 @@ impl RootPlace {
         if !self.folder.join(GIVEN).try_exists()? {
             // Use a temporary thread, because it has to enter the root's mount namespace.
             let given = std::thread::scope(|scope| scope.spawn(|| self.give_folders(first)).join());
-            given.unwrap_or_else(|_| Err(io::Error::other("the thread that was to mount has failed")))?;
+            given.unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
             record::private(&self.folder.join(GIVEN))?;
         }
@@ -134,7 +134,7 @@ impl RootPlace {
         let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).tried("/dev/pts")?;
         // Check the file system, because the job may have mounted something else there.
         if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS {
-            return Err(io::Error::other("/dev/pts has no terminals"));
+            return Err(io::Error::other("/dev/pts is not a devpts file system"));
         }
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
         Ok(rustix::fs::open(crate::os::open::proc_path(handle.as_fd()), flags, Mode::empty())?)

@@ -35,7 +35,7 @@ impl Namespaces {
         let process = format!("/proc/{}", holder.id());
         let opened = || {
             if said != ENTERED {
-                return Err(io::Error::other(format!("the kernel gives no user namespace: {said}")));
+                return Err(io::Error::other(format!("cannot create a user namespace: {said}")));
             }
             for map in ["uid_map", "gid_map"] {
                 fs::write(format!("{process}/{map}"), format!("{inside} {outside} {IDS}"))
@@ -69,5 +69,5 @@ pub(super) fn become_root() -> io::Result<()> {
         .and_then(|()| rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT))
         .and_then(|()| rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT))
         .tried("become root")?;
-    crate::os::syscalls::join_new_keyring().tried("a keyring of its own")
+    crate::os::syscalls::join_new_keyring().tried("create a session keyring")
 }

@@ -82,7 +82,7 @@ pub(super) fn stage(folder: &Path, spec: &RootSpec, user: &File) -> io::Result<(
     let lower = if spec.prepared_by.is_some() { format!("{PREPARED}:{BASE}") } else { BASE.to_owned() };
     let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OPTIONS}", super::UPPER);
     overlay(OVERLAY, &options).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::INVAL) => unsupported("takes no overlay with mapped owners"),
+        Some(Errno::INVAL) => unsupported("does not support overlays with ID-mapped owners"),
         Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
         _ => crate::sandbox::trial::explained("overlay", &error),
     })?;

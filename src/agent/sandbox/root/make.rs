@@ -71,7 +71,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
         super::filter::drop_flagless_segments();
     }
     failpoint::hit("agent.root.after_network");
-    unshare(UnshareFlags::NEWPID).tried("processes of its own")?;
+    unshare(UnshareFlags::NEWPID).tried("create a pid namespace")?;
     pass_on_all_rights()?;
     let mut command = Launcher::again().command(&HelperTask::FirstOfRoot {})?;
     let (mut said_by, says) = io::pipe()?;
@@ -82,7 +82,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
         let _ = first.kill();
         let log = fs::read_to_string(&log).unwrap_or_default();
         let mut lines = log.lines().filter(|line| !line.ends_with("to syslog"));
-        return Err(io::Error::other(format!("pasta gives no network: {}", lines.next_back().unwrap_or_default())));
+        return Err(io::Error::other(format!("pasta failed to set up the network: {}", lines.next_back().unwrap_or_default())));
     }
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
     // Closing its input tells the first process that the network is ready.
