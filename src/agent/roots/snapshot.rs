@@ -36,6 +36,7 @@ use crate::transfer::copy_content;
 
 /// The host's top-level directories whose contents are included in a snapshot.
 const TAKEN: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
+/// The host's top-level directories that exist in a snapshot but are left empty.
 const EMPTY: [&str; 6] = ["boot", "home", "media", "mnt", "root", "srv"];
 /// The parts of /var that are needed to install packages. The rest is the host's own data, and may be huge.
 const OF_VAR: [&str; 16] = [

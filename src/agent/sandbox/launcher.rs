@@ -34,6 +34,7 @@ const SUPERVISOR: &str = "-supervisor";
 
 /// The exit code for a command that exists but cannot be executed, following the shell convention.
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
+/// The exit code for a command that was not found, following the shell convention.
 pub(crate) const NOT_FOUND: u8 = 127;
 
 /// The agent's environment variables that hooks must not inherit: its access token and its service manager's variables.

@@ -45,6 +45,7 @@ const DEVPTS: rustix::fs::FsWord = 0x1cd1;
 pub(crate) struct RootPlace {
     /// The root's directory on the host.
     pub(crate) folder: PathBuf,
+    /// The root's cgroup.
     pub(crate) group: PathBuf,
     pub(crate) spec: RootSpec,
     /// The lease's directory, which contains `work` and `home`.

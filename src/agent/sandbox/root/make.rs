@@ -35,12 +35,12 @@ const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 pub(crate) fn make(folder: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
     let ready = made(folder, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
-    let made = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
+    let result = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
     failpoint::hit("agent.root.before_record");
-    ExitCode::from(u8::from(record::write_unsynced(&folder.join(MADE), &made).is_err()))
+    ExitCode::from(u8::from(record::write_unsynced(&folder.join(MADE), &result).is_err()))
 }
 
-fn made(folder: &Path, group: &Path) -> io::Result<Id> {
+fn create_root(folder: &Path, group: &Path) -> io::Result<Id> {
     let spec: RootSpec = record::read(&folder.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
     enter_groups(&Cgroup::at(group.to_owned()), &spec).tried("cgroup")?;
@@ -62,7 +62,7 @@ fn made(folder: &Path, group: &Path) -> io::Result<Id> {
 
     // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
-    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the ids")?;
+    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the user namespace")?;
     let (log, mut pasta) = (folder.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
         pasta = spec.network.leads_out().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;

@@ -65,6 +65,7 @@ const GROUP: &str = "group";
 pub(crate) const UPPER: &str = "disk/upper";
 /// The subdirectory of a template that holds the base system.
 pub(crate) const BASE: &str = "base";
+/// The subdirectory of a template that holds the files written by `prepare`.
 pub(crate) const PREPARED: &str = "prepared";
 
 /// The job's working directory in a fresh root.
@@ -86,6 +87,7 @@ pub struct RootSpec {
     pub(crate) network: Network,
     /// The host directories to mount read-only.
     pub(crate) show: Vec<PathBuf>,
+    /// The host directories to mount read-write.
     pub(crate) further: Vec<PathBuf>,
     pub(crate) devices: Vec<Device>,
     /// The size of the root's separate disk, or zero if it has none.

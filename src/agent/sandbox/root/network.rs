@@ -44,6 +44,7 @@ pub(crate) struct Network {
     has_ipv6: bool,
     /// The contents of the root's /etc/hosts.
     pub(super) hosts: String,
+    /// The contents of the root's /etc/resolv.conf.
     pub(super) resolvers: String,
 }
 
