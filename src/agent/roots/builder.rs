@@ -96,7 +96,7 @@ impl Builder {
         template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
         if let Source::File(file) = &source {
             fs::create_dir(&base)?;
-            self.run("unpacking root.from", &source::unpacking(file, &base)?, &BTreeMap::new(), &control).await?;
+            self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
         }
         source::check_base(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");

@@ -53,7 +53,7 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     for directory in &show {
         let with_context =
             |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", directory.display()));
-        source::refuse_own("root.show", &fs::canonicalize(directory.join(".")).map_err(with_context)?, host)?;
+        source::reject_state_overlap("root.show", &fs::canonicalize(directory.join(".")).map_err(with_context)?, host)?;
     }
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();

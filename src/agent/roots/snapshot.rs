@@ -35,11 +35,11 @@ use crate::processes::{Control, StepError};
 use crate::transfer::copy_content;
 
 /// The host's top-level directories whose contents are included in a snapshot.
-const TAKEN: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
+const INCLUDED_DIRECTORIES: [&str; 10] = ["bin", "etc", "lib", "lib32", "lib64", "libx32", "opt", "sbin", "usr", "var"];
 /// The host's top-level directories that exist in a snapshot but are left empty.
-const EMPTY: [&str; 6] = ["boot", "home", "media", "mnt", "root", "srv"];
+const EMPTY_DIRECTORIES: [&str; 6] = ["boot", "home", "media", "mnt", "root", "srv"];
 /// The parts of /var that are needed to install packages. The rest is the host's own data, and may be huge.
-const OF_VAR: [&str; 16] = [
+const INCLUDED_VAR_PATHS: [&str; 16] = [
     "cache/debconf",
     "lib/alternatives",
     "lib/apt",
@@ -58,14 +58,14 @@ const OF_VAR: [&str; 16] = [
     "lib/xml-core",
 ];
 /// The names of files that change on their own and should not trigger a new snapshot.
-const RESTLESS: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
+const VOLATILE_NAMES: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
 /// Restricted files that `su` and `sudo` need. The snapshot gets generated replacements.
-const REWRITTEN: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
+const REGENERATED_FILES: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
 /// The magic numbers of programs, libraries and archives.
 const MAGIC: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
-const LARGE: i64 = 1 << 20;
+const LARGE_FILE_BYTES: i64 = 1 << 20;
 /// The maximum directory depth. Each level holds two open descriptors.
-const DEPTH: usize = 200;
+const MAX_DEPTH: usize = 200;
 
 /// A directory tree to snapshot: the host's system or a source directory.
 pub(super) struct System {
@@ -73,12 +73,12 @@ pub(super) struct System {
     /// The files that packages own, or `None` if the source is a plain directory.
     host: Option<packages::Owned>,
     /// The device and inode numbers of the agent's own directories, which are excluded.
-    spared: Vec<(u64, u64)>,
+    excluded: Vec<(u64, u64)>,
 }
 
 /// The results of walking a source.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct WalkResult {
     /// A hash that changes with anything that a job would notice. For a host it only covers /etc, /usr and the top of
     /// /opt, where services do not write.
     pub(super) fingerprint: u64,
@@ -87,25 +87,25 @@ pub(super) struct Seen {
 }
 
 impl System {
-    pub(super) fn host(top: &Path, spared: &[&Path]) -> Self {
-        let spared = spared.iter().filter_map(|folder| fs::metadata(folder).ok());
-        let spared = spared.map(|folder| (folder.dev(), folder.ino())).collect();
-        Self { top: top.to_owned(), host: Some(packages::Owned::read(top)), spared }
+    pub(super) fn host(top: &Path, excluded: &[&Path]) -> Self {
+        let excluded = excluded.iter().filter_map(|folder| fs::metadata(folder).ok());
+        let excluded = excluded.map(|folder| (folder.dev(), folder.ino())).collect();
+        Self { top: top.to_owned(), host: Some(packages::Owned::read(top)), excluded }
     }
 
     pub(super) fn folder(top: &Path) -> Self {
-        Self { top: top.to_owned(), host: None, spared: Vec::new() }
+        Self { top: top.to_owned(), host: None, excluded: Vec::new() }
     }
 
     /// Walks the whole source. If `into` is given, also creates that directory and writes the snapshot there.
-    pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<Seen, StepError> {
+    pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<WalkResult, StepError> {
         let from = folder(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| folder(CWD, into))).transpose()?;
         let mut walk =
-            Walk { system: self, control, seen: Seen::default(), snapshot: to.as_ref(), copies: HashMap::new() };
+            Walk { system: self, control, seen: WalkResult::default(), snapshot: to.as_ref(), copies: HashMap::new() };
         walk.folder((&from, to.as_ref()), Path::new(""))?;
         if let (Some(into), Some(_)) = (into, &self.host) {
-            rewrite_closed(into)?;
+            write_account_files(into)?;
         }
         Ok(walk.seen)
     }
@@ -114,7 +114,7 @@ impl System {
 struct Walk<'a> {
     system: &'a System,
     control: &'a Control,
-    seen: Seen,
+    seen: WalkResult,
     /// The top directory of the snapshot, if one is being made.
     snapshot: Option<&'a OwnedFd>,
     /// The path of the first copy of each file that has several names, by device and inode.
@@ -122,10 +122,10 @@ struct Walk<'a> {
 }
 
 /// A source directory, and the matching directory of the snapshot if one is being made.
-type Folders<'a> = (&'a OwnedFd, Option<&'a OwnedFd>);
+type DirectoryPair<'a> = (&'a OwnedFd, Option<&'a OwnedFd>);
 
 impl Walk<'_> {
-    fn folder(&mut self, (from, to): Folders<'_>, path: &Path) -> Result<(), StepError> {
+    fn folder(&mut self, (from, to): DirectoryPair<'_>, path: &Path) -> Result<(), StepError> {
         self.control.check()?;
         let device = rustix::fs::fstat(from).map_err(io::Error::from)?.st_dev;
         for entry in rustix::fs::Dir::read_from(from).map_err(io::Error::from)? {
@@ -147,21 +147,21 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn entry(&mut self, (from, to): Folders<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
+    fn entry(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
         let found = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from)?;
         let kind = FileType::from_raw_mode(found.st_mode);
-        if !self.is_taken(path, kind) || self.system.spared.contains(&(found.st_dev, found.st_ino)) {
+        if !self.is_included(path, kind) || self.system.excluded.contains(&(found.st_dev, found.st_ino)) {
             return Ok(());
         }
         match kind {
             FileType::Directory => {
-                self.note(path, &found);
+                self.add_to_fingerprint(path, &found);
                 let made = |to: &OwnedFd| {
                     rustix::fs::mkdirat(to, name, Mode::RWXU)?;
                     folder(to, name)
                 };
                 let to = to.map(made).transpose()?;
-                if self.is_entered(path, found.st_dev == device) {
+                if self.should_descend(path, found.st_dev == device) {
                     let inner = folder(from, name)?;
                     if self.is_open(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
                         self.folder((&inner, to.as_ref()), path)?;
@@ -169,10 +169,10 @@ impl Walk<'_> {
                         self.seen.closed.push(path.to_owned());
                     }
                 }
-                Ok(to.map_or(Ok(()), |to| make_like(&to, &found))?)
+                Ok(to.map_or(Ok(()), |to| copy_metadata(&to, &found))?)
             }
             FileType::Symlink => {
-                self.note(path, &found);
+                self.add_to_fingerprint(path, &found);
                 let Some(to) = to else { return Ok(()) };
                 let (user, group) = (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid));
                 let linked = rustix::fs::readlinkat(from, name, Vec::new())
@@ -181,7 +181,7 @@ impl Walk<'_> {
                 Ok(linked.map_err(io::Error::from)?)
             }
             FileType::RegularFile if to.is_none() && self.is_open(found.st_mode, 0o004) => {
-                self.note(path, &found);
+                self.add_to_fingerprint(path, &found);
                 Ok(())
             }
             FileType::RegularFile => Ok(self.file((from, to), name, path)?),
@@ -189,7 +189,7 @@ impl Walk<'_> {
         }
     }
 
-    fn file(&mut self, (from, to): Folders<'_>, name: &CStr, path: &Path) -> io::Result<()> {
+    fn file(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::openat(from, name, flags, Mode::empty())?);
         let found = rustix::fs::fstat(&file)?;
@@ -206,9 +206,9 @@ impl Walk<'_> {
             self.seen.closed.push(path.to_owned());
             return Ok(());
         }
-        self.note(path, &found);
+        self.add_to_fingerprint(path, &found);
         let Some(to) = to else { return Ok(()) };
-        if is_packaged && (!is_edited || (found.st_size >= LARGE && is_binary())) {
+        if is_packaged && (!is_edited || (found.st_size >= LARGE_FILE_BYTES && is_binary())) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
@@ -233,33 +233,33 @@ impl Walk<'_> {
         self.system.host.is_none() || mode & to_others == to_others
     }
 
-    fn is_taken(&self, path: &Path, kind: FileType) -> bool {
+    fn is_included(&self, path: &Path, kind: FileType) -> bool {
         let Some(owned) = &self.system.host else { return true };
         match path.strip_prefix("var") {
-            Ok(below) if OF_VAR.iter().any(|taken| below.starts_with(taken)) => true,
+            Ok(below) if INCLUDED_VAR_PATHS.iter().any(|taken| below.starts_with(taken)) => true,
             Ok(_) if kind == FileType::RegularFile => false,
             Ok(below) => below.iter().count() <= 2 || owned.has(path),
-            Err(_) => TAKEN.iter().chain(&EMPTY).any(|top| path.starts_with(top)),
+            Err(_) => INCLUDED_DIRECTORIES.iter().chain(&EMPTY_DIRECTORIES).any(|top| path.starts_with(top)),
         }
     }
 
     /// Returns `true` if the walk should descend into this directory. `is_same_device` says whether it is on its
     /// parent's file system.
-    fn is_entered(&self, path: &Path, is_here: bool) -> bool {
+    fn should_descend(&self, path: &Path, is_same_device: bool) -> bool {
         let is_any = |folders: &[&str]| self.system.host.is_some() && folders.iter().any(|it| path == Path::new(it));
-        let is_system = is_any(&TAKEN) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
-        (is_here || is_system) && !is_any(&EMPTY) && path.iter().count() < DEPTH
+        let is_system = is_any(&INCLUDED_DIRECTORIES) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
+        (is_same_device || is_system) && !is_any(&EMPTY_DIRECTORIES) && path.iter().count() < MAX_DEPTH
     }
 
-    fn note(&mut self, path: &Path, found: &Stat) {
-        let is_restless = path.iter().any(|part| RESTLESS.iter().any(|restless| part == *restless));
+    fn add_to_fingerprint(&mut self, path: &Path, found: &Stat) {
+        let is_volatile = path.iter().any(|part| VOLATILE_NAMES.iter().any(|volatile| part == *volatile));
         let is_deep = path.starts_with("opt") && path.iter().count() > 3;
-        if self.system.host.is_some() && (is_restless || is_deep || path.starts_with("var")) {
+        if self.system.host.is_some() && (is_volatile || is_deep || path.starts_with("var")) {
             return;
         }
         // Do not hash the ctime, because creating a hard link changes it.
-        let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
-        let is_dated = !(is_folder || (self.system.host.is_some() && path.starts_with("opt")));
+        let is_directory = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+        let is_dated = !(is_directory || (self.system.host.is_some() && path.starts_with("opt")));
         let content = is_dated.then_some((found.st_size, found.st_mtime, found.st_mtime_nsec));
         let mut hasher = std::hash::DefaultHasher::new();
         std::hash::Hash::hash(&(path, found.st_mode, found.st_uid, found.st_gid, content), &mut hasher);
@@ -268,8 +268,8 @@ impl Walk<'_> {
     }
 }
 
-fn folder(above: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
-    crate::folders::caches::open(above, name)
+fn folder(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+    crate::folders::caches::open(parent, name)
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.
@@ -284,7 +284,7 @@ fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) ->
         copy_content(file, &copy, metadata.len())?;
     }
     let copy = OwnedFd::from(copy);
-    make_like(&copy, found)?;
+    copy_metadata(&copy, found)?;
     let mut capabilities = [0; 64];
     if let Ok(length) = rustix::fs::fgetxattr(file, c"security.capability", &mut capabilities) {
         let _ = rustix::fs::fsetxattr(&copy, c"security.capability", &capabilities[..length], XattrFlags::empty());
@@ -293,7 +293,7 @@ fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) ->
 }
 
 /// Sets a file's or directory's owner, mode and timestamps from `found`.
-fn make_like(made: &OwnedFd, found: &Stat) -> io::Result<()> {
+fn copy_metadata(made: &OwnedFd, found: &Stat) -> io::Result<()> {
     fchown(made, Some(found.st_uid), Some(found.st_gid))?;
     rustix::fs::fchmod(made, Mode::from_raw_mode(found.st_mode))?;
     let time = Timespec { tv_sec: found.st_mtime, tv_nsec: found.st_mtime_nsec.try_into().unwrap_or(0) };
@@ -301,7 +301,7 @@ fn make_like(made: &OwnedFd, found: &Stat) -> io::Result<()> {
 }
 
 /// Generates the files that `su`, `sudo` and `useradd` need, without the host's passwords or sudo rules.
-fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
+fn write_account_files(snapshot: &Path) -> io::Result<()> {
     let Some(etc) = open::open_folder(&snapshot.join("etc"), true)? else { return Ok(()) };
     let etc = PathBuf::from(open::proc_path(etc.as_fd()));
     let table = |name: &str| fs::read_to_string(etc.join(name)).unwrap_or_default();
@@ -327,11 +327,11 @@ fn rewrite_closed(snapshot: &Path) -> io::Result<()> {
 
 /// Removes files from an existing snapshot that the host has since restricted. Jobs keep using that snapshot until a
 /// new one is complete, which may never happen.
-pub(super) fn withdraw(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
-    for path in closed.iter().filter(|path| !REWRITTEN.iter().any(|rewritten| *path == Path::new(rewritten))) {
-        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { continue };
-        let Ok(Some(above)) = open::open_folder(&snapshot.join(above), true) else { continue };
-        let there = Path::new(&open::proc_path(above.as_fd())).join(name);
+pub(super) fn remove_restricted(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
+    for path in closed.iter().filter(|path| !REGENERATED_FILES.iter().any(|rewritten| *path == Path::new(rewritten))) {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+        let Ok(Some(parent)) = open::open_folder(&snapshot.join(parent), true) else { continue };
+        let there = Path::new(&open::proc_path(parent.as_fd())).join(name);
         let inside = match there.symlink_metadata() {
             Ok(found) if found.is_dir() => fs::read_dir(&there)?.flatten().map(|entry| entry.path()).collect(),
             Ok(_) => vec![there],

@@ -20,7 +20,7 @@ use crate::processes::{Control, StepError};
 use crate::sandbox::root::BASE;
 
 /// The interval for checking whether the package manager has finished.
-const LOOK: Duration = Duration::from_millis(250);
+const PACKAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An existing source for a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,12 +36,12 @@ impl Source {
         if from == HOST {
             return Ok(Self::Host);
         }
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("root.from: {from}: {error}"));
-        let path = fs::canonicalize(from).map_err(named)?;
+        let with_context = |error: io::Error| io::Error::new(error.kind(), format!("root.from: {from}: {error}"));
+        let path = fs::canonicalize(from).map_err(with_context)?;
         if !path.is_dir() {
             return Ok(Self::File(path));
         }
-        refuse_own("root.from", &path, host)?;
+        reject_state_overlap("root.from", &path, host)?;
         Ok(Self::Folder(path))
     }
 
@@ -67,18 +67,18 @@ impl Source {
         loop {
             // A snapshot of a half-finished installation would make the job's own installations fail.
             while into.is_some() && packages::is_installing(top) {
-                control.pause(LOOK)?;
+                control.pause(PACKAGE_POLL_INTERVAL)?;
             }
             let before = packages::stamp(top);
             let system =
                 if *self == Self::Host { System::host(top, &[host.state(), &templates]) } else { System::folder(top) };
             let seen = system.walk(into, control)?;
             // An error in one template must not leave the closed files readable in the others.
-            let mut withdrawn = Ok(());
+            let mut removed = Ok(());
             for template in store::all(&templates).iter().filter(|template| template.is_of_host) {
-                withdrawn = withdrawn.and(snapshot::withdraw(&template.folder.join(BASE), &seen.closed));
+                removed = removed.and(snapshot::remove_restricted(&template.folder.join(BASE), &seen.closed));
             }
-            withdrawn?;
+            removed?;
             match into {
                 Some(into) if packages::is_installing(top) || packages::stamp(top) != before => {
                     fs::remove_dir_all(into)?
@@ -90,19 +90,19 @@ impl Source {
 }
 
 /// Rejects a directory that contains the agent's state directory or is inside it, under any path. That includes `/`.
-pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
+pub(super) fn reject_state_overlap(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
-    let holds = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
-    if holds(folder, host.state()) || holds(host.state(), folder) {
-        let words =
+    let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
+    if contains(folder, host.state()) || contains(host.state(), folder) {
+        let message =
             format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
-        return Err(io::Error::other(words));
+        return Err(io::Error::other(message));
     }
     Ok(())
 }
 
 /// Returns the command that unpacks an archive or image into a directory.
-pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
+pub(super) fn unpack_command(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let has = |at: u64, magic: &[u8; 4]| {
         let mut found = [0; 4];
         io::Result::Ok(File::open(file)?.read_exact_at(&mut found, at).is_ok() && found == *magic)
@@ -111,9 +111,9 @@ pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let image = r#"mkdir "$2.image" && mount -n -o loop,ro,nodev,nosuid "$1" "$2.image" && cp -a "$2.image/." "$2""#;
     let archive =
         r#"tar --extract --numeric-owner --same-permissions --xattrs-include=security.capability -f "$1" -C "$2""#;
-    let words = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
+    let arguments = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
     let paths = [file, into].map(|path| path.to_string_lossy().into_owned());
-    Ok(words.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
+    Ok(arguments.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
 }
 
 /// Rejects a base layer that is not a root file system, explaining the likely mistake.

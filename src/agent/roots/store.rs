@@ -32,10 +32,10 @@ use crate::os::record;
 
 /// The subdirectory of the agent's state directory that holds the templates.
 pub(super) const TEMPLATES: &str = "templates";
-const RECORD: &str = "template.json";
-const USED: &str = "used";
+const RECORD_FILE: &str = "template.json";
+const REFERENCE_FILE: &str = "used";
 /// The file in the builder's `kept` directory that names the pool's current template.
-const CURRENT: &str = "root.json";
+const CURRENT_FILE: &str = "root.json";
 
 /// A template on disk, from which fresh roots are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,8 +68,8 @@ pub(super) fn folder(host: &Host) -> io::Result<PathBuf> {
 
 /// Returns the name prefix shared by all templates built from these settings.
 pub(super) fn key(settings: &RootSettings) -> String {
-    let made_of = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
-    blake3::hash(made_of.to_string().as_bytes()).to_hex()[..16].to_owned()
+    let inputs = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
+    blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
 /// Takes the lock for building and removing templates with this key. Returns `None` if someone else holds it.
@@ -106,13 +106,13 @@ fn key_of(template: &Path) -> String {
 
 impl Template {
     fn at(folder: &Path) -> Option<Self> {
-        let template: Self = record::read(&folder.join(RECORD)).ok().flatten()?;
+        let template: Self = record::read(&folder.join(RECORD_FILE)).ok().flatten()?;
         Some(Self { folder: folder.to_owned(), ..template })
     }
 
     /// Syncs a newly built template and renames it to its final name.
     pub(super) fn complete(self) -> io::Result<Self> {
-        record::write(&self.folder.join(RECORD), &self)?;
+        record::write(&self.folder.join(RECORD_FILE), &self)?;
         // `prepare` wrote its files without syncing them.
         rustix::fs::syncfs(File::open(&self.folder)?)?;
         failpoint::hit("agent.template.before_rename");
@@ -127,12 +127,12 @@ impl Template {
 /// Creates the directory for a new, empty template.
 pub(super) fn begin(template: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(template)?;
-    record::private(&template.join(USED)).map(drop)
+    record::private(&template.join(REFERENCE_FILE)).map(drop)
 }
 
 /// Creates `file` as a reference to a template, which is kept for as long as that file exists.
 pub(super) fn hold(template: &Path, file: &Path) -> io::Result<()> {
-    match fs::hard_link(template.join(USED), file) {
+    match fs::hard_link(template.join(REFERENCE_FILE), file) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
         }
@@ -155,7 +155,7 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
     let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES)) else { return Ok(false) };
     let mut has_discarded = false;
     for template in fs::read_dir(&folder)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
-        let is_unused = || !fs::metadata(template.join(USED)).is_ok_and(|used| used.nlink() > 1);
+        let is_unused = || !fs::metadata(template.join(REFERENCE_FILE)).is_ok_and(|used| used.nlink() > 1);
         if is_unused()
             && let Some(_lock) = try_lock(&folder, &key_of(&template))?
             && is_unused()
@@ -175,7 +175,7 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
 impl Current {
     /// Loads the current template of the pool that has this builder.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
-        let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT)).ok().flatten()?;
+        let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
         Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::at(&folder)? })
     }
 
@@ -183,22 +183,22 @@ impl Current {
         let folder = &self.template.folder;
         let held = builder.kept().join(folder.file_name().unwrap_or_default());
         hold(folder, &held)?;
-        record::write(&builder.kept().join(CURRENT), &(self.settings.encode_to_vec(), folder))?;
-        let_go(&builder.kept(), Some(&held))
+        record::write(&builder.kept().join(CURRENT_FILE), &(self.settings.encode_to_vec(), folder))?;
+        release_references(&builder.kept(), Some(&held))
     }
 
     /// Clears a pool's current template, given its builder's `kept` directory.
     pub(super) fn remove(kept: &Path) -> io::Result<()> {
-        match fs::remove_file(kept.join(CURRENT)) {
+        match fs::remove_file(kept.join(CURRENT_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => let_go(kept, None),
+            _ => release_references(kept, None),
         }
     }
 }
 
 /// Removes a builder's references to templates, apart from `except`.
-fn let_go(kept: &Path, but: Option<&Path>) -> io::Result<()> {
+fn release_references(kept: &Path, except: Option<&Path>) -> io::Result<()> {
     let files = fs::read_dir(kept)?.flatten().map(|entry| entry.path());
-    let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != but;
+    let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != except;
     files.filter(is_hold).try_for_each(fs::remove_file)
 }

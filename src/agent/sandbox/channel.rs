@@ -27,9 +27,9 @@ use super::job_process::{JobPipes, ProcessSpec};
 
 mod limits {
     /// The maximum size of a message. Error text is truncated to fit.
-    pub(super) const MESSAGE: usize = 4096;
+    pub(super) const MAX_MESSAGE_BYTES: usize = 4096;
     /// The maximum number of descriptors sent with a spec: the spec file and three pipes.
-    pub(super) const DESCRIPTORS: usize = 4;
+    pub(super) const MAX_DESCRIPTORS: usize = 4;
 }
 
 /// A report from the init process to the supervisor.
@@ -85,28 +85,28 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     file.rewind()?;
     let mut descriptors = vec![file.as_fd(), pipes.stdout.as_fd(), pipes.stderr.as_fd()];
     descriptors.extend(pipes.stdin.as_ref().map(AsFd::as_fd));
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::DESCRIPTORS))];
-    let mut with = SendAncillaryBuffer::new(&mut space);
-    assert!(with.push(SendAncillaryMessage::ScmRights(&descriptors)), "the ancillary buffer must fit all descriptors");
-    rustix::net::sendmsg(socket, &[IoSlice::new(b"spec")], &mut with, SendFlags::NOSIGNAL)?;
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::MAX_DESCRIPTORS))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)), "the ancillary buffer must fit all descriptors");
+    rustix::net::sendmsg(socket, &[IoSlice::new(b"spec")], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }
 
 /// Receives the job's spec and pipes sent by [`send_spec`].
 pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPipes)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::DESCRIPTORS))];
-    let mut with = RecvAncillaryBuffer::new(&mut space);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::MAX_DESCRIPTORS))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut text = [0; 16];
-    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut with, RecvFlags::CMSG_CLOEXEC)?;
-    let received = with.drain().filter_map(|message| match message {
+    rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut text)], &mut ancillary, RecvFlags::CMSG_CLOEXEC)?;
+    let received = ancillary.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
     });
     let mut received: Vec<OwnedFd> = received.flatten().collect();
-    if !(limits::DESCRIPTORS - 1..=limits::DESCRIPTORS).contains(&received.len()) {
+    if !(limits::MAX_DESCRIPTORS - 1..=limits::MAX_DESCRIPTORS).contains(&received.len()) {
         return Err(io::Error::other("did not receive the job's spec"));
     }
-    let stdin = (received.len() == limits::DESCRIPTORS).then(|| received.pop()).flatten();
+    let stdin = (received.len() == limits::MAX_DESCRIPTORS).then(|| received.pop()).flatten();
     let mut next = || received.pop().ok_or_else(|| io::Error::other("a descriptor is missing"));
     let (stderr, stdout) = (next()?, next()?);
     let mut bytes = Vec::new();
@@ -117,24 +117,24 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
 
 /// Sends a message to the supervisor. Fails if the supervisor is gone.
 pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Result<()> {
-    let cut;
+    let truncated;
     let message = match message {
         InitMessage::Uncontained { words, passes } => {
             // Leave room for multibyte characters and JSON escaping.
-            let words = words.chars().take(limits::MESSAGE / 16).collect();
-            cut = InitMessage::Uncontained { words, passes: *passes };
-            &cut
+            let words = words.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
+            truncated = InitMessage::Uncontained { words, passes: *passes };
+            &truncated
         }
         InitMessage::MissingInterpreter { explanation } => {
-            cut = InitMessage::MissingInterpreter {
-                explanation: explanation.chars().take(limits::MESSAGE / 8).collect(),
+            truncated = InitMessage::MissingInterpreter {
+                explanation: explanation.chars().take(limits::MAX_MESSAGE_BYTES / 8).collect(),
             };
-            &cut
+            &truncated
         }
         message => message,
     };
     let bytes = serde_json::to_vec(message).map_err(io::Error::other)?;
-    assert!(bytes.len() <= limits::MESSAGE, "a message fits");
+    assert!(bytes.len() <= limits::MAX_MESSAGE_BYTES, "a message fits");
     rustix::net::send(socket, &bytes, SendFlags::NOSIGNAL)?;
     Ok(())
 }
@@ -142,7 +142,7 @@ pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Resu
 /// Receives the next message, or `None` if the channel is closed. Fails with `WouldBlock` if the socket is non-blocking
 /// and empty.
 pub(crate) fn receive_message(socket: impl AsFd) -> io::Result<Option<InitMessage>> {
-    let mut bytes = [0; limits::MESSAGE];
+    let mut bytes = [0; limits::MAX_MESSAGE_BYTES];
     match rustix::net::recv(socket, &mut bytes, RecvFlags::empty()) {
         Ok((_, 0)) | Err(rustix::io::Errno::CONNRESET) => Ok(None),
         Ok((_, length)) => serde_json::from_slice(&bytes[..length]).map(Some).map_err(io::Error::other),

@@ -26,12 +26,12 @@ use crate::sandbox::{HelperTask, Launcher};
 use crate::transfer::RESULTS_LIMIT_VARIABLE;
 
 /// The environment variables passed to the helper: those that copies need, and those by which cleaning identifies it.
-const HEEDED: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
+const PASSED_VARIABLES: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
 
 /// A helper process that is waiting to enter a job's sandbox.
 pub(super) struct WaitingHelper {
     child: Child,
-    line: OwnedFd,
+    socket: OwnedFd,
     /// The init process that sets up the view, with its pid as seen from the host.
     init: Id,
 }
@@ -39,16 +39,16 @@ pub(super) struct WaitingHelper {
 impl WaitingHelper {
     /// Starts the helper. The job's init process must call this before it enters the sandbox.
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
-        let (line, theirs) = channel::pair()?;
+        let (socket, theirs) = channel::pair()?;
         let mut command = Launcher::again().command(&HelperTask::InPlace {})?;
         // The helper starts with the agent's privileges, so it must not get caller-supplied variables such as
         // LD_PRELOAD.
-        command.env_clear().envs(spec.env.iter().filter(|(name, _)| HEEDED.contains(&name.as_str())));
+        command.env_clear().envs(spec.env.iter().filter(|(name, _)| PASSED_VARIABLES.contains(&name.as_str())));
         if !spec.terminal {
             command.process_group(0);
         }
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
-        Ok(Self { child: command.spawn()?, line, init: own_outside()? })
+        Ok(Self { child: command.spawn()?, socket, init: own_id_on_host()? })
     }
 
     /// Tells the helper to enter the sandbox, which must be ready.
@@ -56,14 +56,14 @@ impl WaitingHelper {
         if let Some(uid) = spec.containment.user() {
             pipes.hand_over(uid)?;
         }
-        channel::send_spec(&self.line, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
+        channel::send_spec(&self.socket, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
         Ok(self.child)
     }
 }
 
 /// Returns this process's ID as the host sees it, using the host's /proc, which is still mounted. `getpid` would return
 /// the pid inside the namespace.
-fn own_outside() -> io::Result<Id> {
+fn own_id_on_host() -> io::Result<Id> {
     let unknown = || io::Error::other("/proc does not show this process");
     let pid = std::fs::read_link("/proc/self")?;
     let pid = pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(unknown)?;
@@ -75,7 +75,7 @@ pub(crate) fn take_place() -> io::Result<ProcessSpec> {
     let (spec, pipes) = channel::receive_spec(rustix::stdio::stdin())?;
     // Redirect stderr first, so that the caller sees any errors from the steps below.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
-    let nothing = File::open("/dev/null")?;
+    let dev_null = File::open("/dev/null")?;
     if let Some((job, _)) = spec.groups() {
         job.enter()?;
     }
@@ -91,7 +91,7 @@ pub(crate) fn take_place() -> io::Result<ProcessSpec> {
     std::env::set_current_dir(&spec.work)?;
     match &pipes.stdin {
         Some(stdin) => rustix::stdio::dup2_stdin(stdin)?,
-        None => rustix::stdio::dup2_stdin(&nothing)?,
+        None => rustix::stdio::dup2_stdin(&dev_null)?,
     }
     rustix::stdio::dup2_stdout(&pipes.stdout)?;
     Ok(spec)

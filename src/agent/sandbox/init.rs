@@ -37,16 +37,16 @@ use crate::os::process;
 use crate::os::signals::known_signal;
 
 /// The first file descriptor after the standard streams.
-const FIRST_FREE: i32 = 3;
+const FIRST_NON_STDIO_FD: i32 = 3;
 /// The interval for checking whether other executions are still in the namespaces, and whether a job without a
 /// supervisor has ended. This is a fallback, since an execution announces that it is leaving unless it is killed.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the init process. Standard input is the channel to the supervisor.
 pub(crate) fn init() -> ExitCode {
     // Start a new session, so that a signal to this process group does not hit the supervisor.
     let _ = rustix::process::setsid();
-    match lead() {
+    match run_init() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log::say(&format!("first process: {error}"));
@@ -55,10 +55,10 @@ pub(crate) fn init() -> ExitCode {
     }
 }
 
-fn lead() -> io::Result<()> {
-    let line = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), FIRST_FREE)?;
+fn run_init() -> io::Result<()> {
+    let socket = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), FIRST_NON_STDIO_FD)?;
     rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
-    let (spec, pipes) = channel::receive_spec(&line)?;
+    let (spec, pipes) = channel::receive_spec(&socket)?;
     let is_first = spec.joins.is_none();
     // Open the file now, before the job's view hides it.
     let shared = spec.shared.as_deref().filter(|_| is_first).map(SharedNamespaces::open).transpose()?;
@@ -77,13 +77,13 @@ fn lead() -> io::Result<()> {
     }
     let job = match begin(&spec, pipes) {
         Ok(job) => job,
-        Err(message) => return channel::send_message(&line, &message),
+        Err(message) => return channel::send_message(&socket, &message),
     };
     // If the supervisor is gone, we notice when the channel closes, and then kill the job.
-    let _ = channel::send_message(&line, &InitMessage::Started);
+    let _ = channel::send_message(&socket, &InitMessage::Started);
     runtime.block_on(async {
-        let line = Some(channel::into_stream(line)?);
-        Init { line, job: Some(job), shared }.serve().await
+        let socket = Some(channel::into_stream(socket)?);
+        Init { socket, job: Some(job), shared }.serve().await
     })
 }
 
@@ -130,7 +130,7 @@ fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
 /// The state of the init process once the job is running.
 struct Init {
     /// The channel to the supervisor, or `None` once the supervisor is gone.
-    line: Option<UnixStream>,
+    socket: Option<UnixStream>,
     /// The job's main process, or `None` once it has exited.
     job: Option<Pid>,
     /// Tracks the other executions in the namespaces. Only set if this is their first process.
@@ -140,26 +140,26 @@ struct Init {
 impl Init {
     async fn serve(mut self) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
-        let mut is_told = false;
+        let mut has_reported_childless = false;
         loop {
             let childless = self.reap()?;
             if self.may_end(childless) {
                 return Ok(());
             }
-            if childless && !is_told {
+            if childless && !has_reported_childless {
                 // Tell the supervisor, so that it need not wait for the other executions.
-                is_told = true;
-                self.tell(&InitMessage::Childless);
+                has_reported_childless = true;
+                self.notify_supervisor(&InitMessage::Childless);
             }
-            if !childless && self.line.is_none() {
-                end_job();
+            if !childless && self.socket.is_none() {
+                kill_job();
             }
             tokio::select! {
                 _ = children.recv() => {}
-                () = tokio::time::sleep(LOOK), if childless || self.line.is_none() => {}
-                number = next_signal(self.line.as_ref()) => match number {
-                    Some(number) => self.pass_on(number),
-                    None => self.line = None,
+                () = tokio::time::sleep(POLL_INTERVAL), if childless || self.socket.is_none() => {}
+                number = next_signal(self.socket.as_ref()) => match number {
+                    Some(number) => self.forward_signal(number),
+                    None => self.socket = None,
                 },
             }
         }
@@ -169,7 +169,7 @@ impl Init {
     /// everything left in them.
     fn may_end(&self, childless: bool) -> bool {
         match &self.shared {
-            Some(shared) => (childless || self.line.is_none()) && shared.may_end(),
+            Some(shared) => (childless || self.socket.is_none()) && shared.may_end(),
             None => childless,
         }
     }
@@ -181,7 +181,7 @@ impl Init {
                 Ok(Some((pid, status))) if Some(pid) == self.job => {
                     self.job = None;
                     let (code, signal) = (status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
-                    self.tell(&InitMessage::Ended { code, signal });
+                    self.notify_supervisor(&InitMessage::Ended { code, signal });
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(false),
@@ -193,14 +193,14 @@ impl Init {
     }
 
     /// Sends a message to the supervisor, and treats the supervisor as gone if that fails.
-    fn tell(&mut self, message: &InitMessage) {
-        if self.line.as_ref().is_some_and(|line| channel::send_message(line, message).is_err()) {
-            self.line = None;
+    fn notify_supervisor(&mut self, message: &InitMessage) {
+        if self.socket.as_ref().is_some_and(|socket| channel::send_message(socket, message).is_err()) {
+            self.socket = None;
         }
     }
 
     /// Sends a signal to the job's process group.
-    fn pass_on(&self, number: u8) {
+    fn forward_signal(&self, number: u8) {
         if let (Some(job), Some(signal)) = (self.job, known_signal(number)) {
             process::signal_group_of(job, signal);
         }
@@ -208,7 +208,7 @@ impl Init {
 }
 
 /// Kills the job, its descendants and any orphans that this process has adopted.
-fn end_job() {
+fn kill_job() {
     if let Err(error) = process::own().and_then(process::kill_tree) {
         log::say(&format!("cannot kill the job after its supervisor exited: {error}"));
     }
@@ -216,13 +216,13 @@ fn end_job() {
 
 /// Waits for the next signal number, and returns `None` when the supervisor disconnects. Never returns if it has
 /// already disconnected.
-async fn next_signal(line: Option<&UnixStream>) -> Option<u8> {
-    let Some(line) = line else { return std::future::pending().await };
+async fn next_signal(socket: Option<&UnixStream>) -> Option<u8> {
+    let Some(socket) = socket else { return std::future::pending().await };
     loop {
-        if line.readable().await.is_err() {
+        if socket.readable().await.is_err() {
             return None;
         }
-        match line.try_io(Interest::READABLE, || channel::receive_signal(line)) {
+        match socket.try_io(Interest::READABLE, || channel::receive_signal(socket)) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             received => return received.ok().flatten(),
         }

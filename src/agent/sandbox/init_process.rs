@@ -32,15 +32,15 @@ use crate::sandbox::{HelperTask, Launcher};
 pub(crate) struct NamespaceInit {
     /// The init process's pid, as seen by this process.
     pub(crate) pid: Pid,
-    line: Line,
+    socket: Socket,
     /// Keeps another execution's namespaces alive while this one is in them.
     hold: Option<NamespaceHold>,
 }
 
 #[derive(Debug)]
-enum Line {
-    Waiting(OwnedFd),
-    Served(UnixStream),
+enum Socket {
+    Blocking(OwnedFd),
+    Async(UnixStream),
 }
 
 impl NamespaceInit {
@@ -50,20 +50,20 @@ impl NamespaceInit {
         let hold = hold.transpose().map_err(SpawnError::Containment)?;
         let joins = hold.as_ref().map_or(spec.joins, |hold| hold.joined);
         let spec = ProcessSpec { joins, ..spec.clone() };
-        let (pid, line) = spawn_init(&spec, pipes).map_err(SpawnError::Containment)?;
-        let message = channel::receive_message(&line);
+        let (pid, socket) = spawn_init(&spec, pipes).map_err(SpawnError::Containment)?;
+        let message = channel::receive_message(&socket);
         if let Ok(Some(InitMessage::Started)) = message {
             if let (Some(hold), None) = (&hold, joins)
                 && let Ok(Some(first)) = process::read(pid.as_raw_nonzero().get())
             {
                 hold.name(first.id);
             }
-            return Ok(Self { pid, line: Line::Waiting(line), hold: hold.filter(|_| joins.is_some()) });
+            return Ok(Self { pid, socket: Socket::Blocking(socket), hold: hold.filter(|_| joins.is_some()) });
         }
         // Init exits when the channel closes, unless someone holds its namespaces. Reap it before this process exits.
-        drop((line, hold));
-        let was_killed = ends_killed(pid);
-        Err(refusal(message.map_err(SpawnError::Containment)?, was_killed))
+        drop((socket, hold));
+        let was_killed = wait_was_killed(pid);
+        Err(to_spawn_error(message.map_err(SpawnError::Containment)?, was_killed))
     }
 
     /// Returns the IDs of the init process and the job's main process, as the host sees them.
@@ -80,21 +80,21 @@ impl NamespaceInit {
 
     /// Makes the channel asynchronous. Must be called within a tokio runtime.
     pub(crate) fn serve(self) -> io::Result<Self> {
-        let line = match self.line {
-            Line::Waiting(line) => Line::Served(channel::into_stream(line)?),
-            served @ Line::Served(_) => served,
+        let socket = match self.socket {
+            Socket::Blocking(socket) => Socket::Async(channel::into_stream(socket)?),
+            served @ Socket::Async(_) => served,
         };
-        Ok(Self { pid: self.pid, line, hold: self.hold })
+        Ok(Self { pid: self.pid, socket, hold: self.hold })
     }
 
     /// Waits for the next message. Never returns once the channel has closed.
     pub(crate) async fn next_message(&self) -> Option<InitMessage> {
-        let Line::Served(line) = &self.line else { return std::future::pending().await };
+        let Socket::Async(socket) = &self.socket else { return std::future::pending().await };
         loop {
-            if line.readable().await.is_err() {
+            if socket.readable().await.is_err() {
                 return std::future::pending().await;
             }
-            match line.try_io(Interest::READABLE, || channel::receive_message(line)) {
+            match socket.try_io(Interest::READABLE, || channel::receive_message(socket)) {
                 Ok(Some(message)) => return Some(message),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // Init's exit is detected by reaping it instead.
@@ -105,17 +105,17 @@ impl NamespaceInit {
 
     /// Returns a pending message, if there is one, without waiting.
     pub(crate) fn last_message(&self) -> Option<InitMessage> {
-        match &self.line {
-            Line::Served(line) => channel::receive_message(line).ok().flatten(),
-            Line::Waiting(_) => None,
+        match &self.socket {
+            Socket::Async(socket) => channel::receive_message(socket).ok().flatten(),
+            Socket::Blocking(_) => None,
         }
     }
 
     /// Sends a signal to the job. A failure is only logged, since a job that has ended needs no signal.
     pub(crate) fn signal(&self, number: u8) {
-        let sent = match &self.line {
-            Line::Served(line) => channel::send_signal(line, number),
-            Line::Waiting(line) => channel::send_signal(line, number),
+        let sent = match &self.socket {
+            Socket::Async(socket) => channel::send_signal(socket, number),
+            Socket::Blocking(socket) => channel::send_signal(socket, number),
         };
         if let Err(error) = sent {
             log::say(&format!("cannot forward signal {number} to the job: {error}"));
@@ -125,20 +125,20 @@ impl NamespaceInit {
 
 /// Starts the init process and sends it the job's spec.
 fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)> {
-    let (line, theirs) = channel::pair()?;
+    let (socket, theirs) = channel::pair()?;
     let mut command = Launcher::again().command(&HelperTask::Init {})?;
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
-    let entered = spec.joins.map_or_else(new_pids, join_pids);
+    let entered = spec.joins.map_or_else(create_pid_namespace, join_pid_namespace);
     entered.map_err(|error| trial::explained("namespaces", &error))?;
     let pid = spawn(&mut command)?;
     drop(command);
-    channel::send_spec(&line, spec, &pipes)?;
-    Ok((pid, line))
+    channel::send_spec(&socket, spec, &pipes)?;
+    Ok((pid, socket))
 }
 
 /// Converts init's report into the reason that the job did not start. `was_killed` means that init got SIGKILL, as from
 /// the OOM killer.
-fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
+fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     let (words, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),
         Some(InitMessage::MissingInterpreter { explanation }) => return SpawnError::MissingInterpreter(explanation),
@@ -152,7 +152,7 @@ fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
 }
 
 /// Waits for a child to exit. Returns `true` if it was killed by SIGKILL.
-fn ends_killed(pid: Pid) -> bool {
+fn wait_was_killed(pid: Pid) -> bool {
     loop {
         match rustix::process::waitpid(Some(pid), WaitOptions::empty()) {
             Err(rustix::io::Errno::INTR) => {}
@@ -168,11 +168,11 @@ fn spawn(command: &mut Command) -> io::Result<Pid> {
 }
 
 /// The capabilities needed to set up and enter a job's file system view.
-const RIGHTS: &[CapabilitySet] =
+const VIEW_CAPABILITIES: &[CapabilitySet] =
     &[CapabilitySet::SYS_ADMIN, CapabilitySet::DAC_OVERRIDE, CapabilitySet::SETPCAP, CapabilitySet::SYS_CHROOT];
 
 /// Puts this process's future children in a new pid namespace.
-fn new_pids() -> io::Result<()> {
+fn create_pid_namespace() -> io::Result<()> {
     let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
     if user.is_root() {
         return super::unshare(UnshareFlags::NEWPID);
@@ -182,24 +182,24 @@ fn new_pids() -> io::Result<()> {
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    pass_on_rights(RIGHTS)
+    keep_capabilities_on_exec(VIEW_CAPABILITIES)
 }
 
 /// Puts this process's future children in the pid namespace of the process `first`.
-fn join_pids(first: Id) -> io::Result<()> {
+fn join_pid_namespace(first: Id) -> io::Result<()> {
     shared::enter_pids(first)?;
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    pass_on_rights(RIGHTS)
+    keep_capabilities_on_exec(VIEW_CAPABILITIES)
 }
 
 /// Lets the next executed program keep these capabilities in the user namespace.
-fn pass_on_rights(rights: &[CapabilitySet]) -> io::Result<()> {
+fn keep_capabilities_on_exec(capabilities: &[CapabilitySet]) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;
     rustix::thread::set_capabilities(None, sets)?;
-    for capability in rights {
+    for capability in capabilities {
         rustix::thread::configure_capability_in_ambient_set(*capability, true)?;
     }
     Ok(())
@@ -210,21 +210,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_pass_inside_may_pass_outside() {
-        let passes = |message, was_killed| match refusal(message, was_killed) {
+    fn transient_errors_in_init_stay_transient_in_the_supervisor() {
+        let passes = |message, was_killed| match to_spawn_error(message, was_killed) {
             SpawnError::Command(error) | SpawnError::Containment(error) => trial::may_pass(&error),
             SpawnError::MissingInterpreter(explanation) => panic!("{explanation}"),
         };
-        let (theirs, line) = channel::pair().unwrap();
+        let (theirs, socket) = channel::pair().unwrap();
         for sent in [true, false] {
             // The text is longer than a message can hold.
             let message = InitMessage::Uncontained { words: "x".repeat(10_000), passes: sent };
             channel::send_message(&theirs, &message).unwrap();
-            assert_eq!(passes(channel::receive_message(&line).unwrap(), false), sent);
+            assert_eq!(passes(channel::receive_message(&socket).unwrap(), false), sent);
         }
         let silent = |script: &str| {
             let pid = spawn(Command::new("sh").args(["-c", script])).unwrap();
-            passes(None, ends_killed(pid))
+            passes(None, wait_was_killed(pid))
         };
         assert!(silent("kill -9 $$"), "as for want of memory");
         assert!(!silent("exit 1") && !silent("kill -15 $$"));

@@ -16,7 +16,7 @@ use crate::config::{AgentConfig, WorkerConfig};
 mod limits {
     /// The default limit on processes and threads for one worker's user, which stops fork bombs. It is twice Podman's
     /// limit per container, so that a heavily threaded parallel build fits.
-    pub(super) const PROCESSES: u64 = 4096;
+    pub(super) const DEFAULT_PROCESS_LIMIT: u64 = 4096;
     /// The default process limit per core on large hosts. It allows one process per core, each with one or two threads
     /// per core.
     pub(super) const PROCESSES_PER_CORE: u64 = 256;
@@ -43,7 +43,7 @@ impl JobDefaults {
     pub(crate) fn of(config: &AgentConfig) -> io::Result<Self> {
         let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
         let groups =
-            |names: &[String]| names.iter().map(|name| number_of(name, &table)).collect::<io::Result<Vec<_>>>();
+            |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
         let workers = config.workers.iter().map(|worker| {
             let own = (worker.env.clone(), groups(&worker.groups)?);
             Ok((worker.name.clone(), own))
@@ -61,12 +61,12 @@ impl JobDefaults {
 
     /// Returns the environment variables that hold a worker's labels and annotations.
     pub(crate) fn about(&self, worker: &str) -> BTreeMap<String, String> {
-        self.about.get(id(worker)).cloned().unwrap_or_default()
+        self.about.get(short_name(worker)).cloned().unwrap_or_default()
     }
 
     /// Returns the configured environment variables for the jobs of a worker (`pools/{pool}/workers/{worker}`).
     pub(crate) fn env(&self, worker: &str) -> BTreeMap<String, String> {
-        let own = self.workers.get(id(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
+        let own = self.workers.get(short_name(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
         let mut all = self.env.clone();
         all.extend(own);
         all
@@ -74,7 +74,7 @@ impl JobDefaults {
 
     /// Returns the sorted supplementary groups for a worker's jobs.
     pub(crate) fn groups(&self, worker: &str) -> Vec<u32> {
-        let own = self.workers.get(id(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
+        let own = self.workers.get(short_name(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
         let mut all = [&self.groups, own].concat();
         all.sort_unstable();
         all.dedup();
@@ -91,35 +91,35 @@ impl JobDefaults {
 }
 
 fn processes_for(cores: u64) -> u64 {
-    (cores * limits::PROCESSES_PER_CORE).max(limits::PROCESSES)
+    (cores * limits::PROCESSES_PER_CORE).max(limits::DEFAULT_PROCESS_LIMIT)
 }
 
 /// The default process limit on the smallest hosts.
-pub(super) const LEAST_PROCESSES: u64 = limits::PROCESSES;
+pub(super) const MIN_PROCESS_LIMIT: u64 = limits::DEFAULT_PROCESS_LIMIT;
 
 /// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
 /// `REMUDA_LABEL_GPU_TYPE`.
 fn about(worker: &WorkerConfig) -> BTreeMap<String, String> {
-    let named = |kind: &str, (key, value): (&String, &String)| {
-        let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        (format!("REMUDA_{kind}_{}", key.chars().map(letter).collect::<String>()), value.clone())
+    let variable = |kind: &str, (key, value): (&String, &String)| {
+        let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        (format!("REMUDA_{kind}_{}", key.chars().map(normalize).collect::<String>()), value.clone())
     };
-    let labels = worker.labels.iter().map(|pair| named("LABEL", pair));
-    labels.chain(worker.annotations.iter().map(|pair| named("ANNOTATION", pair))).collect()
+    let labels = worker.labels.iter().map(|pair| variable("LABEL", pair));
+    labels.chain(worker.annotations.iter().map(|pair| variable("ANNOTATION", pair))).collect()
 }
 
-fn id(worker: &str) -> &str {
+fn short_name(worker: &str) -> &str {
     worker.rsplit('/').next().unwrap_or(worker)
 }
 
 /// Resolves a group name to its ID. Numeric IDs are accepted too, because groups from a directory service are not in
 /// /etc/group.
-fn number_of(name: &str, table: &str) -> io::Result<u32> {
+fn group_id(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));
     found.flatten().or_else(|| name.parse().ok()).ok_or_else(|| {
-        let words = format!("there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID");
-        io::Error::new(io::ErrorKind::NotFound, words)
+        let message = format!("there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID");
+        io::Error::new(io::ErrorKind::NotFound, message)
     })
 }
 
@@ -130,13 +130,13 @@ mod tests {
     #[test]
     fn groups_have_names_or_numbers() {
         let table = "root:x:0:\nkvm:x:106:\nrender:x:107:joe\n";
-        assert_eq!(number_of("render", table).unwrap(), 107);
-        assert_eq!(number_of("5000", table).unwrap(), 5000);
-        assert!(number_of("kvn", table).unwrap_err().to_string().contains("`kvn`"));
+        assert_eq!(group_id("render", table).unwrap(), 107);
+        assert_eq!(group_id("5000", table).unwrap(), 5000);
+        assert!(group_id("kvn", table).unwrap_err().to_string().contains("`kvn`"));
     }
 
     #[test]
-    fn a_worker_has_its_own_beyond_what_all_have() {
+    fn worker_settings_extend_and_override_host_settings() {
         let pairs = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let own = (pairs(&[("PROXY", "near"), ("GPU", "1")]), vec![7, 3]);
         let job_defaults = JobDefaults {
@@ -152,19 +152,19 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_s_labels_and_annotations_are_variables() {
+    fn labels_and_annotations_become_environment_variables() {
         let worker = WorkerConfig {
             labels: BTreeMap::from([("gpu-type".to_owned(), "a100".to_owned())]),
             annotations: BTreeMap::from([("example.com/serial".to_owned(), "R58 M1".to_owned())]),
             ..WorkerConfig::default()
         };
-        let told = about(&worker);
-        assert_eq!(told["REMUDA_LABEL_GPU_TYPE"], "a100");
-        assert_eq!(told["REMUDA_ANNOTATION_EXAMPLE_COM_SERIAL"], "R58 M1");
+        let variables = about(&worker);
+        assert_eq!(variables["REMUDA_LABEL_GPU_TYPE"], "a100");
+        assert_eq!(variables["REMUDA_ANNOTATION_EXAMPLE_COM_SERIAL"], "R58 M1");
     }
 
     #[test]
-    fn large_hosts_have_room_for_parallel_builds() {
+    fn process_limit_grows_with_core_count() {
         assert_eq!([2, 16, 128].map(processes_for), [4096, 4096, 32_768]);
     }
 }

@@ -81,18 +81,18 @@ impl JobPipes {
     /// Makes the job's user the owner of the pipes or terminal. Opening /dev/stdout reopens the pipe, which only its
     /// owner may do.
     pub(super) fn hand_over(&self, uid: u32) -> io::Result<()> {
-        self.each_own(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
+        self.for_each_private_stream(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
     }
 
     /// Lets every user in a fresh root reopen the pipes, as in `su postgres -c 'echo > /dev/stderr'`. Only processes
     /// that already hold the pipes can reach them.
     pub(super) fn open_to_all(&self) -> io::Result<()> {
-        self.each_own(|end| {
+        self.for_each_private_stream(|end| {
             if rustix::termios::isatty(end) { Ok(()) } else { rustix::fs::fchmod(end, Mode::from_raw_mode(0o666)) }
         })
     }
 
-    fn each_own(&self, change: impl Fn(&OwnedFd) -> rustix::io::Result<()>) -> io::Result<()> {
+    fn for_each_private_stream(&self, change: impl Fn(&OwnedFd) -> rustix::io::Result<()>) -> io::Result<()> {
         for end in self.stdin.iter().chain([&self.stdout, &self.stderr]) {
             // Other files, such as /dev/null, are shared with the rest of the host.
             let is_pipe = FileType::from_raw_mode(rustix::fs::fstat(end)?.st_mode) == FileType::Fifo;

@@ -18,7 +18,7 @@ use seccompiler::sock_filter;
 
 /// The architecture ID (see linux/audit.h) and the number of `add_key` for each architecture. `request_key` and
 /// `keyctl` have the next two numbers.
-const FIRST_CALLS: [(u32, u32); 5] =
+const ADD_KEY_NUMBERS: [(u32, u32); 5] =
     [(0xc000_003e, 248), (0x4000_0003, 286), (0xc000_00b7, 217), (0x4000_0028, 309), (0xc000_00f3, 217)];
 
 /// The bit that is set in x32 system call numbers, which otherwise match those of x86-64.
@@ -33,8 +33,8 @@ mod code {
     pub(super) const JUMP_IF_AT_LEAST: u16 = 0x35;
     pub(super) const RETURN: u16 = 0x06;
 
-    pub(super) const NUMBER_AT: u32 = 0;
-    pub(super) const ARCHITECTURE_AT: u32 = 4;
+    pub(super) const SYSCALL_NUMBER_OFFSET: u32 = 0;
+    pub(super) const ARCHITECTURE_OFFSET: u32 = 4;
 
     pub(super) const ALLOW: u32 = 0x7fff_0000;
     pub(super) const ERROR: u32 = 0x0005_0000;
@@ -51,20 +51,20 @@ pub(crate) fn can_refuse() -> bool {
 }
 
 fn filter() -> Vec<sock_filter> {
-    let step = |code, jt, jf, k| sock_filter { code, jt, jf, k };
-    let mut filter = vec![step(code::LOAD_WORD, 0, 0, code::ARCHITECTURE_AT)];
-    for (architecture, first) in FIRST_CALLS {
+    let instruction = |code, jt, jf, k| sock_filter { code, jt, jf, k };
+    let mut filter = vec![instruction(code::LOAD_WORD, 0, 0, code::ARCHITECTURE_OFFSET)];
+    for (architecture, first) in ADD_KEY_NUMBERS {
         filter.extend([
             // If the architecture does not match, skip the rest of this block.
-            step(code::JUMP_IF_EQUAL, 0, 6, architecture),
-            step(code::LOAD_WORD, 0, 0, code::NUMBER_AT),
-            step(code::AND, 0, 0, !X32),
-            step(code::JUMP_IF_AT_LEAST, 0, 2, first),
-            step(code::JUMP_IF_ABOVE, 1, 0, first + 2),
-            step(code::RETURN, 0, 0, code::ERROR | Errno::NOSYS.raw_os_error().unsigned_abs()),
-            step(code::RETURN, 0, 0, code::ALLOW),
+            instruction(code::JUMP_IF_EQUAL, 0, 6, architecture),
+            instruction(code::LOAD_WORD, 0, 0, code::SYSCALL_NUMBER_OFFSET),
+            instruction(code::AND, 0, 0, !X32),
+            instruction(code::JUMP_IF_AT_LEAST, 0, 2, first),
+            instruction(code::JUMP_IF_ABOVE, 1, 0, first + 2),
+            instruction(code::RETURN, 0, 0, code::ERROR | Errno::NOSYS.raw_os_error().unsigned_abs()),
+            instruction(code::RETURN, 0, 0, code::ALLOW),
         ]);
     }
-    filter.push(step(code::RETURN, 0, 0, code::ALLOW));
+    filter.push(instruction(code::RETURN, 0, 0, code::ALLOW));
     filter
 }

@@ -30,7 +30,7 @@ pub const HIDDEN: &str = "__supervise";
 pub(crate) const SOURCES: &str = env!("REMUDA_AGENT_SOURCES");
 
 /// The suffix that turns the executable's name into its supervisor's.
-const SUPERVISOR: &str = "-supervisor";
+const SUPERVISOR_SUFFIX: &str = "-supervisor";
 
 /// The exit code for a command that exists but cannot be executed, following the shell convention.
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
@@ -39,7 +39,7 @@ pub(crate) const NOT_FOUND: u8 = 127;
 
 /// The agent's environment variables that hooks must not inherit: its access token and its service manager's variables.
 /// A program that uses the latter, such as `podman run`, would report to the service manager on the agent's behalf.
-const OF_THE_AGENT: [&str; 8] = [
+const AGENT_ONLY_VARIABLES: [&str; 8] = [
     "REMUDA_TOKEN",
     "REMUDA_TOKEN_FILE",
     "NOTIFY_SOCKET",
@@ -107,15 +107,15 @@ impl Launcher {
     /// Returns a launcher for the supervisor next to this executable, or for the running binary if there is no
     /// supervisor from the same build. Either gets [`HIDDEN`] as its first argument.
     pub fn own() -> Self {
-        let beside = std::env::current_exe().ok().and_then(Self::beside);
-        beside.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
+        let sibling_supervisor = std::env::current_exe().ok().and_then(Self::sibling_supervisor);
+        sibling_supervisor.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
     }
 
-    fn beside(executable: PathBuf) -> Option<Self> {
+    fn sibling_supervisor(executable: PathBuf) -> Option<Self> {
         let mut program = executable.into_os_string();
-        program.push(SUPERVISOR);
+        program.push(SUPERVISOR_SUFFIX);
         let file = File::open(&program).ok()?;
-        let launcher = Self::starting(Program::Open(Arc::new(file)), [HIDDEN]);
+        let launcher = Self::from_program(Program::Open(Arc::new(file)), [HIDDEN]);
         if launcher.is_built_from(SOURCES) {
             return Some(launcher);
         }
@@ -135,10 +135,10 @@ impl Launcher {
     /// Returns a launcher for any program and arguments that lead to [`crate::supervisor_main`]. The task is appended
     /// as the last argument.
     pub fn new(program: impl Into<PathBuf>, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
-        Self::starting(Program::At(program.into()), arguments)
+        Self::from_program(Program::At(program.into()), arguments)
     }
 
-    fn starting(program: Program, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+    fn from_program(program: Program, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
         Self { program, arguments, output_bytes: OUTPUT_BYTES }
     }
@@ -162,30 +162,30 @@ impl Launcher {
     /// Builds a helper command that starts a session, enters `group` and executes `command`. Each argument is passed
     /// separately, because the kernel limits one argument to 128 KiB.
     pub(crate) fn entering(&self, group: Option<PathBuf>, command: &[String]) -> io::Result<Command> {
-        self.with(command, &HelperTask::Enter { group, words: command.len() })
+        self.build_command(command, &HelperTask::Enter { group, words: command.len() })
     }
 
     /// Builds a helper command that starts a session on the terminal at its standard input and executes `command`.
     pub(super) fn at_terminal(&self, command: &[String]) -> io::Result<Command> {
-        self.with(command, &HelperTask::AtTerminal { words: command.len() })
+        self.build_command(command, &HelperTask::AtTerminal { words: command.len() })
     }
 
     /// Builds a helper command that runs a built-in task as the job, with these arguments.
     pub(crate) fn as_job(&self, words: &[String], copy: Option<Task>) -> io::Result<Command> {
-        self.with(words, &HelperTask::AsJob { words: words.len(), copy })
+        self.build_command(words, &HelperTask::AsJob { words: words.len(), copy })
     }
 
     pub(crate) fn command(&self, task: &HelperTask) -> io::Result<Command> {
-        self.with(&[], task)
+        self.build_command(&[], task)
     }
 
-    fn with(&self, words: &[String], task: &HelperTask) -> io::Result<Command> {
+    fn build_command(&self, words: &[String], task: &HelperTask) -> io::Result<Command> {
         let mut command = match &self.program {
             Program::At(path) => Command::new(path),
             // The child inherits the descriptor until it calls exec.
             Program::Open(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         };
-        for name in OF_THE_AGENT {
+        for name in AGENT_ONLY_VARIABLES {
             command.env_remove(name);
         }
         command.args(&self.arguments).args(words).arg(serde_json::to_string(task).map_err(io::Error::other)?);
@@ -199,21 +199,21 @@ mod tests {
     use crate::host::trial::copy_program;
 
     #[test]
-    fn a_program_knows_its_own_build() {
+    fn helper_recognizes_its_own_build() {
         let launcher = crate::host::trial::launcher();
         assert!(launcher.is_built_from(SOURCES));
         assert!(!launcher.is_built_from("others"));
     }
 
     #[test]
-    fn a_supervisor_beside_the_executable_is_taken_if_it_agrees() {
-        let folder = tempfile::tempdir().unwrap();
-        let taken = || Launcher::beside(folder.path().join("remuda")).map(|launcher| launcher.program);
-        assert!(taken().is_none(), "there is none");
-        let supervisor = folder.path().join("remuda-supervisor");
+    fn uses_a_sibling_supervisor_only_from_the_same_build() {
+        let directory = tempfile::tempdir().unwrap();
+        let chosen = || Launcher::sibling_supervisor(directory.path().join("remuda")).map(|launcher| launcher.program);
+        assert!(chosen().is_none(), "there is none");
+        let supervisor = directory.path().join("remuda-supervisor");
         copy_program("/bin/false", &supervisor);
-        assert!(taken().is_none(), "another build");
+        assert!(chosen().is_none(), "another build");
         copy_program("/bin/true", &supervisor);
-        assert!(matches!(taken(), Some(Program::Open(_))), "the same build");
+        assert!(matches!(chosen(), Some(Program::Open(_))), "the same build");
     }
 }

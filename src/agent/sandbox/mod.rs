@@ -68,9 +68,9 @@ pub(crate) use view::View;
 #[derive(Debug)]
 pub(crate) enum SpawnedJob {
     /// The job is a direct child of this process.
-    Here(Child),
+    Direct(Child),
     /// The job is a child of an init process that this process started.
-    Within(NamespaceInit),
+    Namespaced(NamespaceInit),
 }
 
 impl ProcessSpec {
@@ -82,8 +82,8 @@ impl ProcessSpec {
 
     /// Spawns the job as its user, in its working directory and in this process's cgroup.
     fn spawn(&self, pipes: JobPipes) -> io::Result<Child> {
-        let none = || io::Error::from(rustix::io::Errno::NOENT);
-        let (program, arguments) = self.command.split_first().ok_or_else(none)?;
+        let not_found = || io::Error::from(rustix::io::Errno::NOENT);
+        let (program, arguments) = self.command.split_first().ok_or_else(not_found)?;
         let uid = self.containment.user();
         if let Some(uid) = uid {
             pipes.hand_over(uid)?;
@@ -137,7 +137,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         pipes.hand_over(root.spec.ids).and_then(|()| pipes.open_to_all()).map_err(SpawnError::Containment)?;
     }
     if containment.view.is_some() || containment.root.is_some() {
-        return NamespaceInit::start(spec, pipes).map(SpawnedJob::Within);
+        return NamespaceInit::start(spec, pipes).map(SpawnedJob::Namespaced);
     }
     privileges::give_up(containment).map_err(SpawnError::Containment)?;
     // Enter the job's cgroup so that the child inherits it. This process has no other threads that would move too.
@@ -152,7 +152,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         // Failing to leave the job's cgroup does not affect the job.
         log::say(&format!("the supervisor stays in the job's group: {error}"));
     }
-    child.map(SpawnedJob::Here).map_err(|error| match error.raw_os_error() {
+    child.map(SpawnedJob::Direct).map_err(|error| match error.raw_os_error() {
         Some(_) => {
             spec.explain_missing_interpreter(&error).map_or(SpawnError::Command(error), SpawnError::MissingInterpreter)
         }
@@ -161,9 +161,9 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
 }
 
 /// Gives a directory that the agent created to a job's user, and removes everyone else's access.
-pub(crate) fn hand_over(folder: &Path, uid: Option<u32>) -> io::Result<()> {
+pub(crate) fn hand_over(directory: &Path, uid: Option<u32>) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let opened = rustix::fs::open(folder, flags, Mode::empty())?;
+    let opened = rustix::fs::open(directory, flags, Mode::empty())?;
     if let Some(uid) = uid {
         rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid)))?;
     }
@@ -171,9 +171,9 @@ pub(crate) fn hand_over(folder: &Path, uid: Option<u32>) -> io::Result<()> {
 }
 
 /// Lets all users traverse one of the agent's directories, but not list it.
-pub(crate) fn enterable(folder: &Path) -> io::Result<()> {
+pub(crate) fn enterable(directory: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let opened = rustix::fs::open(folder, flags, Mode::empty())?;
+    let opened = rustix::fs::open(directory, flags, Mode::empty())?;
     Ok(rustix::fs::fchmod(&opened, Mode::RWXU | Mode::XGRP | Mode::XOTH)?)
 }
 

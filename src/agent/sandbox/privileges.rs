@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit};
 use rustix::thread::CapabilitySet;
 
-use super::job_defaults::LEAST_PROCESSES;
+use super::job_defaults::MIN_PROCESS_LIMIT;
 use super::job_process::Containment;
 use super::keyrings;
 
@@ -27,22 +27,22 @@ pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
     // This is true if the job will run as a dedicated user.
     let own_user = containment.uid.is_some();
     rustix::process::umask(UMASK);
-    forbid_cores()?;
+    disable_core_dumps()?;
     if own_user {
         // The kernel counts processes per user, so the limit only makes sense for a dedicated user.
-        set_limit(Resource::Nproc, containment.processes.unwrap_or(LEAST_PROCESSES))?;
+        set_limit(Resource::Nproc, containment.processes.unwrap_or(MIN_PROCESS_LIMIT))?;
     }
     if containment.privileges {
         rustix::thread::set_no_new_privs(true)?;
         rustix::thread::clear_ambient_capability_set()?;
-        give_up_capabilities(own_user)?;
+        drop_capabilities(own_user)?;
     }
     if containment.keyrings { keyrings::refuse() } else { Ok(()) }
 }
 
 /// Disables core dumps. The job may re-enable them if they go to its working directory, but not if they go to a host
 /// location that cleaning does not cover.
-pub(super) fn forbid_cores() -> io::Result<()> {
+pub(super) fn disable_core_dumps() -> io::Result<()> {
     let pattern = crate::os::kernel::text("/proc/sys/kernel/core_pattern").unwrap_or_else(|_| "/".to_owned());
     if pattern.starts_with(['/', '|']) {
         return set_limit(Resource::Core, 0);
@@ -54,33 +54,33 @@ pub(super) fn forbid_cores() -> io::Result<()> {
 /// Switches this thread, and anything that it spawns, to this user and these supplementary groups, dropping all its
 /// privileges.
 pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
-    let further: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
+    let supplementary: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
     let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
-    let became = rustix::thread::set_thread_groups(&further)
+    let result = rustix::thread::set_thread_groups(&supplementary)
         .and_then(|()| rustix::thread::set_thread_res_gid(group, group, group))
         .and_then(|()| rustix::thread::set_thread_res_uid(user, user, user));
     // Wrap the OS error, which would otherwise be mistaken for a failure of the job's command.
-    became.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
+    result.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
 }
 
 /// Raises the hard limit on open files to what Docker's start script requests, because the root user of a fresh root
 /// cannot raise it.
 pub(super) fn allow_many_files() {
-    const FILES: u64 = 1 << 20;
+    const MAX_OPEN_FILES: u64 = 1 << 20;
     let files = rustix::process::getrlimit(Resource::Nofile);
-    if files.maximum.is_some_and(|most| most < FILES) {
-        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { maximum: Some(FILES), ..files });
+    if files.maximum.is_some_and(|limit| limit < MAX_OPEN_FILES) {
+        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { maximum: Some(MAX_OPEN_FILES), ..files });
     }
 }
 
-pub(super) fn set_limit(resource: Resource, most: u64) -> io::Result<()> {
+pub(super) fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
     // Keep the host's limit if it is stricter.
-    let most = rustix::process::getrlimit(resource).maximum.map_or(most, |maximum| maximum.min(most));
-    Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) })?)
+    let limit = rustix::process::getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit));
+    Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?)
 }
 
 /// Removes all capabilities from programs executed later. This process keeps its own until it changes user.
-fn give_up_capabilities(own_user: bool) -> io::Result<()> {
+fn drop_capabilities(own_user: bool) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     if !sets.inheritable.is_empty() {
         sets.inheritable = CapabilitySet::empty();

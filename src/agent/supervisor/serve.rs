@@ -156,12 +156,12 @@ impl Supervisor {
 
     fn started(&mut self, started: SpawnedJob, record: &mut SupervisorRecord) -> io::Result<()> {
         match started {
-            SpawnedJob::Here(child) => {
+            SpawnedJob::Direct(child) => {
                 let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
                 self.main = rustix::process::Pid::from_raw(pid);
                 record.main = process::read(pid)?.map(|process| process.id);
             }
-            SpawnedJob::Within(init) => {
+            SpawnedJob::Namespaced(init) => {
                 (record.init, record.main) = init.ids()?;
                 self.inner = record.main;
                 self.init = Some(init.serve()?);

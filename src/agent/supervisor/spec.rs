@@ -290,7 +290,7 @@ fn environment(
         ("REMUDA_EPOCH", lease.epoch().to_string()),
         ("REMUDA_JOB", job.job.clone()),
         ("REMUDA_FOLDER", text(&ways.work)?),
-        ("REMUDA_OUTCOME", if is_apart { root::OUTCOME_APART.to_owned() } else { text(&outcome_file(&ways.work))? }),
+        ("REMUDA_OUTCOME", if is_apart { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&ways.work))? }),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];

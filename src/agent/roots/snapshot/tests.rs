@@ -49,7 +49,7 @@ impl Made {
         fs::set_permissions(self.host(path), fs::Permissions::from_mode(0o700)).unwrap();
     }
 
-    fn walk(&self, into: Option<&Path>) -> Seen {
+    fn walk(&self, into: Option<&Path>) -> WalkResult {
         let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
         System::host(&self.host(""), &[]).walk(into, &control).unwrap()
     }
@@ -102,7 +102,7 @@ fn what_the_host_closes_later_is_taken_out() {
     fs::remove_file(made.host("opt/link")).unwrap();
     made.write("opt/link/data", "secret", 0o600);
     ["etc/app.conf", "etc/keys", "usr/bin/tool", "opt/app/logs/today"].into_iter().for_each(|path| made.close(path));
-    withdraw(&made.snapshot(), &made.walk(None).closed).unwrap();
+    remove_restricted(&made.snapshot(), &made.walk(None).closed).unwrap();
     let left = "opt/app/conf usr/lib/systemd/my.service usr/local/etc/mine.conf var/lib/dpkg/status";
     assert_eq!(made.with("harmless"), left);
     assert!(made.snapshot().join("etc/shadow").exists() && made.host("srv/data").exists());

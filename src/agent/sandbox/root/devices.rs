@@ -19,9 +19,9 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 /// The entries of /dev that each root gets its own instance of.
-const OWN: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
+const PRIVATE_ENTRIES: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
 /// The maximum depth of directories in /dev, as in `bus/usb/001`.
-const DEPTH: u32 = 4;
+const MAX_DEPTH: u32 = 4;
 
 /// A device node to create in a fresh root.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,16 +37,16 @@ pub(crate) struct Device {
 impl Device {
     /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn open_to(dev: &Path, groups: &[u32]) -> Vec<Self> {
-        let (mut found, mut folders) = (Vec::new(), vec![(PathBuf::new(), DEPTH)]);
-        while let Some((folder, depth)) = folders.pop() {
-            for entry in fs::read_dir(dev.join(&folder)).into_iter().flatten().flatten() {
-                let path = folder.join(entry.file_name());
-                let is_own = OWN.iter().any(|own| path == Path::new(own));
+        let (mut found, mut pending) = (Vec::new(), vec![(PathBuf::new(), MAX_DEPTH)]);
+        while let Some((directory, depth)) = pending.pop() {
+            for entry in fs::read_dir(dev.join(&directory)).into_iter().flatten().flatten() {
+                let path = directory.join(entry.file_name());
+                let is_own = PRIVATE_ENTRIES.iter().any(|own| path == Path::new(own));
                 let Some(node) = entry.metadata().ok().filter(|_| !is_own) else { continue };
                 let access = (if groups.contains(&node.gid()) { node.mode() >> 3 } else { node.mode() }) & 0o7;
                 let kind = node.file_type();
                 if kind.is_dir() && access & 0o1 != 0 && depth > 0 {
-                    folders.push((path, depth - 1));
+                    pending.push((path, depth - 1));
                 } else if (kind.is_char_device() || kind.is_block_device()) && access & 0o6 != 0 {
                     found.push(Self {
                         path,
@@ -64,18 +64,18 @@ impl Device {
 
 /// Populates an empty /dev. Its directories and symlinks get `owner` as their user and group.
 pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
-    let give = |path: &Path| lchown(path, Some(owner), Some(owner));
-    give(dev)?;
+    let set_owner = |path: &Path| lchown(path, Some(owner), Some(owner));
+    set_owner(dev)?;
     for device in devices {
         let path = dev.join(&device.path);
         fs::create_dir_all(path.parent().unwrap_or(dev))?;
-        device.path.ancestors().skip(1).try_for_each(|folder| give(&dev.join(folder)))?;
+        device.path.ancestors().skip(1).try_for_each(|directory| set_owner(&dev.join(directory)))?;
         let kind = if device.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
         node(&path, kind, device.number, device.access * 0o111)?;
     }
     for (name, target) in LINKS {
         symlink(target, dev.join(name))?;
-        give(&dev.join(name))?;
+        set_owner(&dev.join(name))?;
     }
     Ok(())
 }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_has_the_devices_of_a_plain_job_with_the_same_access() {
+    fn root_gets_the_same_device_access_as_an_ordinary_job() {
         let (host, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::create_dir(host.path().join("dri")).unwrap();
         let nodes =

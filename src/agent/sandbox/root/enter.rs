@@ -26,19 +26,19 @@ use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
 use super::layers::{overlay, place, tree};
-use super::{HOME, LOCK, Made, OUTCOME_APART, RootSpec, Tried as _, WORK, ids};
+use super::{HOME, LOCK, Made, SEPARATE_OUTCOME_FILE, RootSpec, ErrorContext as _, WORK, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::{privileges, unshare};
 
 /// The marker file in a root's directory which shows that the lease's directories have been mounted.
-const GIVEN: &str = "given";
+const MOUNTED_MARKER: &str = "given";
 /// The temporary mount point of the lease's directory in the root. It is needed because an overlay's layers must all be
 /// in one mount namespace.
-const LENT: &str = "/run/.remuda-lease";
+const LEASE_MOUNT_POINT: &str = "/run/.remuda-lease";
 /// The file system type of devpts (`DEVPTS_SUPER_MAGIC` in linux/magic.h).
-const DEVPTS: rustix::fs::FsWord = 0x1cd1;
+const DEVPTS_MAGIC: rustix::fs::FsWord = 0x1cd1;
 
 /// A lease's fresh root, and the lease's files to mount in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,24 +67,24 @@ impl RootPlace {
             Some(made) => made.living().ok_or_else(|| io::Error::other("the lease's root has ended"))?,
             None => return Err(io::Error::other("the lease's root was not completed")),
         };
-        if !self.folder.join(GIVEN).try_exists()? {
+        if !self.folder.join(MOUNTED_MARKER).try_exists()? {
             // Use a temporary thread, because it has to enter the root's mount namespace.
-            let given = std::thread::scope(|scope| scope.spawn(|| self.give_folders(first)).join());
-            given.unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
+            let mounted = std::thread::scope(|scope| scope.spawn(|| self.mount_lease_directories(first)).join());
+            mounted.unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
-            record::private(&self.folder.join(GIVEN))?;
+            record::private(&self.folder.join(MOUNTED_MARKER))?;
         }
         Ok(first)
     }
 
-    fn give_folders(&self, first: Id) -> io::Result<()> {
+    fn mount_lease_directories(&self, first: Id) -> io::Result<()> {
         let ids = Some(self.spec.ids);
-        let is_apart = self.spec.size_bytes > 0;
-        if is_apart {
+        let has_own_disk = self.spec.size_bytes > 0;
+        if has_own_disk {
             File::create(&self.outcome)?;
             chown(&self.outcome, ids, ids)?;
         }
-        let work = tree(&if is_apart { self.outcome.clone() } else { self.lease.join("work") }, false)?;
+        let work = tree(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
         crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
         let lease = self.has_caches.then(|| tree(&self.lease, false)).transpose()?;
         let mounts = File::open(format!("/proc/{}/ns/mnt", first.pid))?;
@@ -100,29 +100,29 @@ impl RootPlace {
             rustix::thread::set_thread_res_gid(None, rustix::fs::Gid::ROOT, None)?;
             made
         };
-        if is_apart {
-            as_job(&|| File::create(OUTCOME_APART).map(drop))?;
+        if has_own_disk {
+            as_job(&|| File::create(SEPARATE_OUTCOME_FILE).map(drop))?;
         }
-        place(&work, if is_apart { OUTCOME_APART } else { WORK }).tried(WORK)?;
+        place(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK }).context(WORK)?;
         let Some(lease) = lease else { return Ok(()) };
-        as_job(&|| fs::create_dir(LENT))?;
-        place(&lease, LENT)?;
-        let home = self.cover_home().tried(HOME);
-        rustix::mount::unmount(LENT, UnmountFlags::DETACH)?;
-        home.and(as_job(&|| fs::remove_dir(LENT)))
+        as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;
+        place(&lease, LEASE_MOUNT_POINT)?;
+        let home = self.overlay_home().context(HOME);
+        rustix::mount::unmount(LEASE_MOUNT_POINT, UnmountFlags::DETACH)?;
+        home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))
     }
 
     /// Overlays the lease's `home` on the root's, which may contain tools from the template.
-    fn cover_home(&self) -> io::Result<()> {
+    fn overlay_home(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME)).collect();
         below.sort();
         let below = below.into_iter().map(|point| Ok((point, tree(point, true)?))).collect::<io::Result<Vec<_>>>()?;
-        let work = format!("{LENT}/overlay-{}", std::process::id());
+        let work = format!("{LEASE_MOUNT_POINT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
         // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
-        overlay(HOME, &format!("lowerdir={HOME},upperdir={LENT}/home,workdir={work},{options}"))?;
+        overlay(HOME, &format!("lowerdir={HOME},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"))?;
         below.iter().try_for_each(|(point, mount)| place(mount, point))
     }
 
@@ -132,9 +132,9 @@ impl RootPlace {
         let root =
             rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS);
-        let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).tried("/dev/pts")?;
+        let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).context("/dev/pts")?;
         // Check the file system, because the job may have mounted something else there.
-        if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS {
+        if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS_MAGIC {
             return Err(io::Error::other("/dev/pts is not a devpts file system"));
         }
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
@@ -145,7 +145,7 @@ impl RootPlace {
     pub(crate) fn enter_group(&self) -> io::Result<()> {
         let job = Cgroup::at(self.group.join("job"));
         // Create the cgroup again, since the job may have emptied and removed it.
-        job.child("init").create().and_then(|()| job.child("init").enter()).tried("cgroup")?;
+        job.child("init").create().and_then(|()| job.child("init").enter()).context("cgroup")?;
         privileges::allow_many_files();
         set_limits(&job, self.spec.processes)
     }
@@ -154,23 +154,23 @@ impl RootPlace {
     /// pid namespace.
     pub(crate) fn enter(&self) -> io::Result<()> {
         use ThreadNameSpaceType as Kind;
-        let hide = || rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
+        let make_undumpable = || rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
         let mut all = Kind::USER | Kind::MOUNT | Kind::INTER_PROCESS_COMMUNICATION;
         all |= Kind::HOST_NAME_AND_NIS_DOMAIN_NAME | Kind::CONTROL_GROUP;
         all.set(Kind::NETWORK, self.spec.network.is_own);
-        hide()?;
+        make_undumpable()?;
         let first = rustix::process::pidfd_open(Pid::INIT, PidfdFlags::empty())?;
-        rustix::thread::move_into_thread_name_spaces(first.as_fd(), all).tried("enter the root")?;
+        rustix::thread::move_into_thread_name_spaces(first.as_fd(), all).context("enter the root")?;
         ids::become_root()?;
         // Changing the user resets the dumpable flag to the host's default, so clear it again.
-        Ok(hide()?)
+        Ok(make_undumpable()?)
     }
 }
 
 /// Applies the limits for a process in a fresh root. `job` is the job's cgroup.
 pub(super) fn set_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
     rustix::process::umask(privileges::UMASK);
-    privileges::forbid_cores()?;
+    privileges::disable_core_dumps()?;
     // Prefer the cgroup's limit, because RLIMIT_NPROC counts per user and breaks start scripts that try to raise it.
     if Path::exists(&job.path().join("pids.max")) { Ok(()) } else { privileges::set_limit(Resource::Nproc, processes) }
 }

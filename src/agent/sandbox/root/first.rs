@@ -21,7 +21,7 @@ use rustix::thread::{CapabilitySet, UnshareFlags};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::layers::{OVERLAY, place, points, tree};
-use super::{GROUP, HOME, IDS, RootSpec, SPEC, Tried as _, WORK, enter, ids};
+use super::{CGROUP_LINK, HOME, IDS, RootSpec, SPEC, ErrorContext as _, WORK, enter, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
 use crate::os::signals::catch_ignored;
@@ -37,35 +37,35 @@ mod limits {
 
     /// The timeout for `start`, long enough to recover a database or pull images. Exceeding it usually means that a
     /// daemon is running in the foreground.
-    pub(super) const START: Duration = Duration::from_secs(120);
+    pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
     /// The number of bytes of `start`'s final output to include in a failure message.
-    pub(super) const LAST_WORDS: u64 = 300;
+    pub(super) const OUTPUT_TAIL_BYTES: u64 = 300;
 }
 
 /// Runs the root's first process. The current directory must be the one in which the root was staged.
 pub(crate) fn first_process() -> ExitCode {
-    if let Err(error) = lead() {
+    if let Err(error) = run_first_process() {
         let _ = write!(io::stdout(), "{error}");
     }
     ExitCode::FAILURE
 }
 
-fn lead() -> io::Result<()> {
-    let folder = Path::new("..");
-    let spec: RootSpec = record::read(&folder.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
-    let job = Cgroup::at(fs::read_link(folder.join(GROUP))?);
-    job.enter().tried("cgroup")?;
+fn run_first_process() -> io::Result<()> {
+    let directory = Path::new("..");
+    let spec: RootSpec = record::read(&directory.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+    let job = Cgroup::at(fs::read_link(directory.join(CGROUP_LINK))?);
+    job.enter().context("cgroup")?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS | UnshareFlags::NEWCGROUP)?;
     // Move to a child cgroup, because a cgroup with processes cannot delegate controllers, and the job must be able to
     // limit its containers.
-    job.child("init").enter().tried("cgroup")?;
+    job.child("init").enter().context("cgroup")?;
     enter::set_limits(&job, spec.processes)?;
-    move_in(&spec)?;
-    furnish(&spec)?;
+    switch_root(&spec)?;
+    set_up_system_files(&spec)?;
     rustix::thread::clear_ambient_capability_set()?;
-    let mut rights = rustix::thread::capabilities(None)?;
-    rights.inheritable = CapabilitySet::empty();
-    rustix::thread::set_capabilities(None, rights)?;
+    let mut capabilities = rustix::thread::capabilities(None)?;
+    capabilities.inheritable = CapabilitySet::empty();
+    rustix::thread::set_capabilities(None, capabilities)?;
     io::stdin().read_to_end(&mut Vec::new())?;
     let null = File::options().read(true).write(true).open("/dev/null")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -85,7 +85,7 @@ fn lead() -> io::Result<()> {
 }
 
 /// Makes the overlay and its mounts this process's `/`, and switches to the root user of the new namespace.
-fn move_in(spec: &RootSpec) -> io::Result<()> {
+fn switch_root(spec: &RootSpec) -> io::Result<()> {
     // Clone the mounts, because those inherited from outside the user namespace cannot be moved or become `/`.
     let staged = points(spec).into_iter().enumerate();
     let staged = staged.map(|(number, (point, _))| Ok((point, tree(Path::new(&number.to_string()), true)?)));
@@ -110,9 +110,9 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
     let is_wanted =
         |point: &str, kind: &str| (kind != "sysfs" || spec.network.is_own) && (point != "/run" || !spec.is_to_prepare);
     for (point, kind, options) in own.into_iter().filter(|(point, kind, _)| is_wanted(point, kind)) {
-        mounts.push((point.into(), new_mount(kind, options).tried(point)?));
+        mounts.push((point.into(), new_mount(kind, options).context(point)?));
     }
-    rustix::process::pivot_root(".", ".").tried("pivot_root")?;
+    rustix::process::pivot_root(".", ".").context("pivot_root")?;
     rustix::mount::unmount(".", UnmountFlags::DETACH)?;
     std::env::set_current_dir("/")?;
 
@@ -123,12 +123,12 @@ fn move_in(spec: &RootSpec) -> io::Result<()> {
     let in_run: Vec<_> = in_run.collect();
     mounts.sort_by(|(one, _), (other, _)| one.cmp(other));
     for (point, mount) in &mounts {
-        make_folder(point).and_then(|()| place(mount, point)).tried(point.display())?;
+        create_directory(point).and_then(|()| place(mount, point)).context(point.display())?;
     }
-    for (folder, was) in in_run.iter().filter(|(folder, _)| !folder.exists()) {
-        fs::create_dir(folder)?;
-        let _ = chown(folder, Some(was.uid()), Some(was.gid()));
-        fs::set_permissions(folder, was.permissions())?;
+    for (directory, metadata) in in_run.iter().filter(|(directory, _)| !directory.exists()) {
+        fs::create_dir(directory)?;
+        let _ = chown(directory, Some(metadata.uid()), Some(metadata.gid()));
+        fs::set_permissions(directory, metadata.permissions())?;
     }
     // Make the mounts shared, as systemd does and container engines expect.
     Ok(rustix::mount::mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)?)
@@ -148,18 +148,18 @@ fn new_mount(kind: &str, options: &str) -> io::Result<OwnedFd> {
 }
 
 /// Creates a directory, replacing any dangling symlink on its path, such as one to a disk that the template lacks.
-fn make_folder(folder: &Path) -> io::Result<()> {
-    if let Some(link) = folder.ancestors().find(|part| part.is_symlink() && !part.exists()) {
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if let Some(link) = directory.ancestors().find(|part| part.is_symlink() && !part.exists()) {
         fs::remove_file(link)?;
     }
-    fs::create_dir_all(folder)
+    fs::create_dir_all(directory)
 }
 
 /// Sets the root's host name, and creates the files and directories that programs expect.
-fn furnish(spec: &RootSpec) -> io::Result<()> {
+fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
-    for folder in ["/etc", "/var/log", "/run/lock", HOME, WORK] {
-        make_folder(Path::new(folder)).tried(folder)?;
+    for directory in ["/etc", "/var/log", "/run/lock", HOME, WORK] {
+        create_directory(Path::new(directory)).context(directory)?;
     }
     let _ = fs::set_permissions("/run/lock", fs::Permissions::from_mode(0o1777));
     let name = format!("{}\n", spec.host_name);
@@ -168,7 +168,7 @@ fn furnish(spec: &RootSpec) -> io::Result<()> {
     {
         // Remove the file first, since it may be a symlink into another host's /run.
         let _ = fs::remove_file(file);
-        fs::write(file, text).tried(file)?;
+        fs::write(file, text).context(file)?;
     }
     if spec.network.is_own {
         // On newer distributions, `ping` has no capabilities and relies on this setting.
@@ -181,7 +181,7 @@ fn furnish(spec: &RootSpec) -> io::Result<()> {
 async fn start(spec: &RootSpec) -> io::Result<()> {
     let Some((program, arguments)) = spec.start.split_first() else { return Ok(()) };
     let _ = fs::remove_file(START_LOG);
-    let mut log = File::options().read(true).append(true).create(true).open(START_LOG).tried(START_LOG)?;
+    let mut log = File::options().read(true).append(true).create(true).open(START_LOG).context(START_LOG)?;
     let mut command = Command::new(program);
     command.args(arguments).envs(&spec.env).process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
@@ -192,16 +192,16 @@ async fn start(spec: &RootSpec) -> io::Result<()> {
     {
         return Err(io::Error::other(format!("root.start: {program} {explanation}")));
     }
-    let mut child = spawned.tried(format_args!("root.start: {program}"))?;
-    let how = match tokio::time::timeout(limits::START, child.wait()).await {
+    let mut child = spawned.context(format_args!("root.start: {program}"))?;
+    let failure = match tokio::time::timeout(limits::START_TIMEOUT, child.wait()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(status) => format!("has failed ({})", status?),
-        Err(_) => format!("has not ended after {}: a daemon needs `&`", minutes(limits::START)),
+        Err(_) => format!("has not ended after {}: a daemon needs `&`", minutes(limits::START_TIMEOUT)),
     };
-    let mut words = Vec::new();
-    log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(limits::LAST_WORDS)))?;
-    log.take(limits::LAST_WORDS).read_to_end(&mut words)?;
-    Err(io::Error::other(format!("root.start {how}: {}", String::from_utf8_lossy(&words).trim())))
+    let mut output_tail = Vec::new();
+    log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(limits::OUTPUT_TAIL_BYTES)))?;
+    log.take(limits::OUTPUT_TAIL_BYTES).read_to_end(&mut output_tail)?;
+    Err(io::Error::other(format!("root.start {failure}: {}", String::from_utf8_lossy(&output_tail).trim())))
 }
 
 fn minutes(time: Duration) -> String {

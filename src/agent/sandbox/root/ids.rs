@@ -10,7 +10,7 @@ use std::process::{ExitCode, Stdio};
 use rustix::fs::{Gid, Uid};
 use rustix::thread::UnshareFlags;
 
-use super::Tried as _;
+use super::ErrorContext as _;
 use crate::sandbox::{HelperTask, Launcher};
 
 /// The number of user and group IDs in a fresh root. Archives and images use IDs far above 65,535, and `useradd`
@@ -30,16 +30,16 @@ impl Namespaces {
     pub(super) fn make(inside: u32, outside: u32, network: bool) -> io::Result<Self> {
         let mut command = Launcher::again().command(&HelperTask::HoldNamespaces { network })?;
         let mut holder = command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut said = String::new();
-        holder.stdout.take().map(|mut said_by| said_by.read_to_string(&mut said)).transpose()?;
+        let mut report = String::new();
+        holder.stdout.take().map(|mut stdout| stdout.read_to_string(&mut report)).transpose()?;
         let process = format!("/proc/{}", holder.id());
         let opened = || {
-            if said != ENTERED {
-                return Err(io::Error::other(format!("cannot create a user namespace: {said}")));
+            if report != ENTERED {
+                return Err(io::Error::other(format!("cannot create a user namespace: {report}")));
             }
             for map in ["uid_map", "gid_map"] {
                 fs::write(format!("{process}/{map}"), format!("{inside} {outside} {IDS}"))
-                    .tried("the agent must run as root on the host itself: it cannot map ids")?;
+                    .context("the agent must run as root on the host itself: it cannot map ids")?;
             }
             let open = |name: &str| File::open(format!("{process}/ns/{name}"));
             Ok(Self { user: open("user")?, network: network.then(|| open("net")).transpose()? })
@@ -53,9 +53,9 @@ impl Namespaces {
 /// Runs the helper task that enters new namespaces, reports that it has, and waits until its input closes.
 pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
     let flags = if network { UnshareFlags::NEWUSER | UnshareFlags::NEWNET } else { UnshareFlags::NEWUSER };
-    let said = crate::sandbox::unshare(flags).map_or_else(|error| error.to_string(), |()| ENTERED.to_owned());
+    let report = crate::sandbox::unshare(flags).map_or_else(|error| error.to_string(), |()| ENTERED.to_owned());
     let held = || {
-        io::stdout().write_all(said.as_bytes())?;
+        io::stdout().write_all(report.as_bytes())?;
         io::stdout().flush()?;
         rustix::stdio::dup2_stdout(rustix::stdio::stdin())?;
         io::stdin().read_to_end(&mut Vec::new())
@@ -68,6 +68,6 @@ pub(super) fn become_root() -> io::Result<()> {
     rustix::thread::set_thread_groups(&[])
         .and_then(|()| rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT))
         .and_then(|()| rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT))
-        .tried("become root")?;
-    crate::os::syscalls::join_new_keyring().tried("create a session keyring")
+        .context("become root")?;
+    crate::os::syscalls::join_new_keyring().context("create a session keyring")
 }

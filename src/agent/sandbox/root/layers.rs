@@ -22,17 +22,17 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE, PREPARED, RootSpec, Tried as _, WORK, devices};
+use super::{BASE, PREPARED, RootSpec, ErrorContext as _, WORK, devices};
 use crate::os::syscalls::mount_setattr;
 
 /// The name of the staged overlay mount.
 pub(super) const OVERLAY: &str = "root";
 /// The overlay's mount options. They allow renaming template directories, make `chown` copy no data, and skip syncing,
 /// since no root survives a crash.
-const OPTIONS: &str = "redirect_dir=on,metacopy=on,index=off,xino=auto,volatile";
+const OVERLAY_OPTIONS: &str = "redirect_dir=on,metacopy=on,index=off,xino=auto,volatile";
 /// The directories, with their modes, that bypass the overlay. Container engines create overlays in them, which cannot
 /// be stacked on another overlay.
-const PLAIN: [(&str, u32); 5] = [
+const NON_OVERLAY_DIRECTORIES: [(&str, u32); 5] = [
     ("/tmp", 0o1777),
     ("/var/tmp", 0o1777),
     ("/var/lib/docker", 0o711),
@@ -50,59 +50,59 @@ pub(super) enum Source {
     /// The host directory at the same path, read-only. Owners are not mapped, so that the job's root user cannot read
     /// files reserved for the host's.
     Shown,
-    Further,
+    Extra,
 }
 
 /// Returns the mount points in a root and their sources, parents first.
 pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
     let work = (spec.size_bytes > 0).then_some((WORK, 0o755));
-    let plain = PLAIN.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
+    let plain = NON_OVERLAY_DIRECTORIES.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
     let mut points: Vec<(PathBuf, Source)> = plain.chain([("/dev".into(), Source::Devices)]).collect();
     points.extend((!spec.network.is_own).then(|| ("/sys".into(), Source::Sys)));
-    points.extend(spec.show.iter().map(|folder| (folder.clone(), Source::Shown)));
-    points.extend(spec.further.iter().map(|folder| (folder.clone(), Source::Further)));
+    points.extend(spec.show.iter().map(|directory| (directory.clone(), Source::Shown)));
+    points.extend(spec.further.iter().map(|directory| (directory.clone(), Source::Extra)));
     points.sort_by(|(one, _), (other, _)| one.cmp(other));
     points
 }
 
 /// Stages all of a root's mounts in the current directory, which must be empty and inside the root's `directory`.
-pub(super) fn stage(folder: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
-    mapped(&spec.template.join(BASE), BASE, user)?;
+pub(super) fn stage(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
+    stage_mapped_layer(&spec.template.join(BASE), BASE, user)?;
     if let Some(owner) = spec.prepared_by {
-        mapped(&spec.template.join(PREPARED), PREPARED, &Namespaces::make(owner, spec.ids, false)?.user)?;
+        stage_mapped_layer(&spec.template.join(PREPARED), PREPARED, &Namespaces::make(owner, spec.ids, false)?.user)?;
     }
-    disk(folder, spec.size_bytes)?;
-    let own = |name: &str, mode: u32| {
+    stage_disk(directory, spec.size_bytes)?;
+    let create_owned = |name: &str, mode: u32| {
         fs::create_dir(name)?;
         chown(name, Some(spec.ids), Some(spec.ids))?;
         fs::set_permissions(name, fs::Permissions::from_mode(mode))
     };
-    own(super::UPPER, 0o755)?;
+    create_owned(super::UPPER, 0o755)?;
     ["disk/overlay", OVERLAY].into_iter().try_for_each(fs::create_dir)?;
     let lower = if spec.prepared_by.is_some() { format!("{PREPARED}:{BASE}") } else { BASE.to_owned() };
-    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OPTIONS}", super::UPPER);
+    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER);
     overlay(OVERLAY, &options).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::INVAL) => unsupported("does not support overlays with ID-mapped owners"),
         Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
         _ => crate::sandbox::trial::explained("overlay", &error),
     })?;
-    let closed = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
+    let read_only = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
     for (number, (point, source)) in points(spec).into_iter().enumerate() {
         let name = number.to_string();
         let staged = match source {
             Source::Plain(mode) => {
                 let plain = format!("disk/{}", point.to_string_lossy()[1..].replace('/', "-"));
-                own(&plain, mode).and_then(|()| bind(Path::new(&plain), &name, MountAttrFlags::empty(), false))
+                create_owned(&plain, mode).and_then(|()| bind(Path::new(&plain), &name, MountAttrFlags::empty(), false))
             }
             Source::Devices => fs::create_dir(&name).and_then(|()| {
                 rustix::mount::mount("tmpfs", &name, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")?;
                 devices::fill(Path::new(&name), &spec.devices, spec.ids)
             }),
-            Source::Sys => bind(&point, &name, closed, false),
-            Source::Shown => bind(&point, &name, closed, true),
-            Source::Further => bind(&point, &name, MountAttrFlags::MOUNT_ATTR_NOSUID, true),
+            Source::Sys => bind(&point, &name, read_only, false),
+            Source::Shown => bind(&point, &name, read_only, true),
+            Source::Extra => bind(&point, &name, MountAttrFlags::MOUNT_ATTR_NOSUID, true),
         };
-        staged.tried(point.display())?;
+        staged.context(point.display())?;
     }
     Ok(())
 }
@@ -113,9 +113,9 @@ pub(super) fn overlay(point: &str, options: &str) -> io::Result<()> {
 }
 
 /// Returns a detached clone of the mount at `path`. If `recursive` is set, the clone includes the mounts below it.
-pub(super) fn tree(path: &Path, whole: bool) -> io::Result<OwnedFd> {
+pub(super) fn tree(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    flags.set(OpenTreeFlags::AT_RECURSIVE, whole);
+    flags.set(OpenTreeFlags::AT_RECURSIVE, recursive);
     Ok(rustix::mount::open_tree(CWD, path, flags)?)
 }
 
@@ -124,16 +124,16 @@ pub(super) fn place(tree: &OwnedFd, point: impl AsRef<Path>) -> io::Result<()> {
     Ok(rustix::mount::move_mount(tree, c"", CWD, point.as_ref(), flags)?)
 }
 
-fn bind(folder: &Path, name: &str, flags: MountAttrFlags, whole: bool) -> io::Result<()> {
-    let tree = tree(&folder.join("."), whole)?;
+fn bind(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bool) -> io::Result<()> {
+    let tree = tree(&directory.join("."), recursive)?;
     mount_setattr(tree.as_fd(), flags | MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
     fs::create_dir(name)?;
     place(&tree, name)
 }
 
 /// Stages a template layer, with its file owners mapped through this user namespace.
-fn mapped(layer: &Path, name: &str, user: &File) -> io::Result<()> {
-    let tree = tree(layer, false).tried(layer.display())?;
+fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
+    let tree = tree(layer, false).context(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
     mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::NOSYS | Errno::INVAL) => unsupported("cannot map owners of files"),
@@ -146,10 +146,10 @@ fn mapped(layer: &Path, name: &str, user: &File) -> io::Result<()> {
 
 /// Explains an EINVAL, which can mean either that the kernel is too old or that the file system lacks a feature.
 fn unsupported(what: &str) -> io::Error {
-    lacking(&rustix::system::uname().release().to_string_lossy(), what)
+    unsupported_on_kernel(&rustix::system::uname().release().to_string_lossy(), what)
 }
 
-fn lacking(release: &str, what: &str) -> io::Error {
+fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
     let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().unwrap_or(0));
     let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     io::Error::other(if (major, minor) < (5, 19) {
@@ -161,13 +161,13 @@ fn lacking(release: &str, what: &str) -> io::Error {
 
 /// Stages the root's writable disk. A size-limited disk is a file system in a sparse file, which works on every host,
 /// whereas project quotas need a mount option that few hosts set.
-fn disk(folder: &Path, size_bytes: u64) -> io::Result<()> {
-    fs::create_dir(folder.join("disk"))?;
+fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
+    fs::create_dir(directory.join("disk"))?;
     if size_bytes == 0 {
-        return bind(&folder.join("disk"), "disk", MountAttrFlags::empty(), false);
+        return bind(&directory.join("disk"), "disk", MountAttrFlags::empty(), false);
     }
-    let image = folder.join("disk/image");
-    File::create(&image)?.set_len(size_bytes).tried("root.size_bytes")?;
+    let image = directory.join("disk/image");
+    File::create(&image)?.set_len(size_bytes).context("root.size_bytes")?;
     fs::create_dir("disk")?;
     let format =
         ["-qF", "-m0", "-T", "default", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init,nodiscard"];
@@ -181,9 +181,9 @@ fn run(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
     let what = format!("root.size_bytes needs {program}");
     let mut command = Command::new(program);
     command.args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());
-    let ended = command.output().tried(&what)?;
-    let said = String::from_utf8_lossy(&ended.stderr);
-    if ended.status.success() { Ok(()) } else { Err(io::Error::other(format!("{what}: {}", said.trim()))) }
+    let output = command.output().context(&what)?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() { Ok(()) } else { Err(io::Error::other(format!("{what}: {}", message.trim()))) }
 }
 
 #[cfg(test)]
@@ -191,9 +191,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_kernel_is_not_taken_for_a_wrong_file_system() {
-        let said = |release| lacking(release, "cannot").to_string();
-        assert_eq!(said("5.10.0-32-amd64"), "Linux 5.10 cannot: a fresh root needs 5.19");
-        assert_eq!(said("6.1.0"), "the file system of state_dir cannot: put it on ext4, xfs or btrfs");
+    fn distinguishes_an_old_kernel_from_an_unsupported_file_system() {
+        let message = |release| unsupported_on_kernel(release, "cannot").to_string();
+        assert_eq!(message("5.10.0-32-amd64"), "Linux 5.10 cannot: a fresh root needs 5.19");
+        assert_eq!(message("6.1.0"), "the file system of state_dir cannot: put it on ext4, xfs or btrfs");
     }
 }

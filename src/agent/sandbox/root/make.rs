@@ -20,7 +20,7 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 
 use super::first::READY;
 use super::ids::Namespaces;
-use super::{GROUP, MADE, Made, ROOT, RootSpec, SPEC, Tried as _, layers, network};
+use super::{CGROUP_LINK, RESULT_FILE, Made, ROOT, RootSpec, SPEC, ErrorContext as _, layers, network};
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
@@ -32,50 +32,50 @@ use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
 /// Creates the fresh root described in `directory`, in the cgroup `group`.
-pub(crate) fn make(folder: &Path, group: &Path) -> ExitCode {
+pub(crate) fn make(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
-    let ready = made(folder, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
+    let ready = create_root(directory, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
     let result = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
     failpoint::hit("agent.root.before_record");
-    ExitCode::from(u8::from(record::write_unsynced(&folder.join(MADE), &result).is_err()))
+    ExitCode::from(u8::from(record::write_unsynced(&directory.join(RESULT_FILE), &result).is_err()))
 }
 
-fn create_root(folder: &Path, group: &Path) -> io::Result<Id> {
-    let spec: RootSpec = record::read(&folder.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
+    let spec: RootSpec = record::read(&directory.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
-    enter_groups(&Cgroup::at(group.to_owned()), &spec).tried("cgroup")?;
-    std::os::unix::fs::symlink(group.join("job"), folder.join(GROUP))?;
+    enter_groups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
+    std::os::unix::fs::symlink(group.join("job"), directory.join(CGROUP_LINK))?;
     failpoint::hit("agent.root.after_group");
     let namespaces = Namespaces::make(0, spec.ids, spec.network.is_own)?;
-    unshare(UnshareFlags::NEWNS).tried("the agent must run as root on the host itself: it cannot mount")?;
+    unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    let staging = folder.join("staging");
+    let staging = directory.join("staging");
     fs::create_dir(&staging)?;
-    rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").tried("tmpfs")?;
+    rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").context("tmpfs")?;
     std::env::set_current_dir(&staging)?;
-    layers::stage(folder, &spec, &namespaces.user)?;
+    layers::stage(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
-    if spec.network.leads_out() {
+    if spec.network.needs_pasta() {
         network::open_tun(&staging)?;
     }
     privileges::allow_many_files();
 
     // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
-    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the user namespace")?;
-    let (log, mut pasta) = (folder.join("pasta.log"), None);
+    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).context("enter the user namespace")?;
+    let (log, mut pasta) = (directory.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
-        pasta = spec.network.leads_out().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).tried("enter the network")?;
-        network::raise_loopback()?;
+        pasta = spec.network.needs_pasta().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).context("enter the network")?;
+        network::bring_up_loopback()?;
         super::filter::drop_flagless_segments();
     }
     failpoint::hit("agent.root.after_network");
-    unshare(UnshareFlags::NEWPID).tried("create a pid namespace")?;
-    pass_on_all_rights()?;
+    unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
+    keep_all_capabilities_on_exec()?;
     let mut command = Launcher::again().command(&HelperTask::FirstOfRoot {})?;
-    let (mut said_by, says) = io::pipe()?;
-    let mut first = command.env_clear().stdin(Stdio::piped()).stdout(says.try_clone()?).stderr(says).spawn()?;
+    let (mut reader, writer) = io::pipe()?;
+    let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);
     failpoint::hit("agent.root.after_first");
     if pasta.map(|mut pasta| pasta.wait()).transpose()?.is_some_and(|ended| !ended.success()) {
@@ -87,9 +87,9 @@ fn create_root(folder: &Path, group: &Path) -> io::Result<Id> {
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
     // Closing its input tells the first process that the network is ready.
     drop(first.stdin.take());
-    let mut said = Vec::new();
-    said_by.read_to_end(&mut said)?;
-    match (id, String::from_utf8_lossy(&said).trim()) {
+    let mut report = Vec::new();
+    reader.read_to_end(&mut report)?;
+    match (id, String::from_utf8_lossy(&report).trim()) {
         (Some(id), READY) => Ok(id),
         (_, "" | READY) => Err(io::Error::other("its first process was killed")),
         (_, why) => Err(io::Error::other(why.to_owned())),
@@ -117,13 +117,13 @@ fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
 }
 
 /// Lets the next executed program keep all capabilities in the user namespace, where its user is not yet root.
-fn pass_on_all_rights() -> io::Result<()> {
+fn keep_all_capabilities_on_exec() -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;
     rustix::thread::set_capabilities(None, sets)?;
     let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
-    for right in all.filter(|right| sets.permitted.contains(*right)) {
-        rustix::thread::configure_capability_in_ambient_set(right, true)?;
+    for capability in all.filter(|capability| sets.permitted.contains(*capability)) {
+        rustix::thread::configure_capability_in_ambient_set(capability, true)?;
     }
     Ok(())
 }

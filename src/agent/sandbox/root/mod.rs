@@ -57,10 +57,10 @@ pub(crate) const ROOT: &str = "root";
 /// The file in a root's directory that holds its [`RootSpec`].
 pub(crate) const SPEC: &str = "spec.json";
 pub(crate) const LOCK: &str = "lock";
-const MADE: &str = "made.json";
+const RESULT_FILE: &str = "made.json";
 /// The symlink in a root's directory that points to the job's cgroup. The first process reads it from there because the
 /// job can see that process's arguments.
-const GROUP: &str = "group";
+const CGROUP_LINK: &str = "group";
 /// The overlay's upper layer, relative to a root's directory. It holds everything written on top of the template.
 pub(crate) const UPPER: &str = "disk/upper";
 /// The subdirectory of a template that holds the base system.
@@ -72,7 +72,7 @@ pub(crate) const PREPARED: &str = "prepared";
 pub(crate) const WORK: &str = "/work";
 pub(crate) const HOME: &str = "/root";
 /// The file in which a job may declare its worker unfit, if its working directory is on a separate disk.
-pub(crate) const OUTCOME_APART: &str = "/run/remuda-outcome";
+pub(crate) const SEPARATE_OUTCOME_FILE: &str = "/run/remuda-outcome";
 
 /// The specification of a fresh root. A root created in advance is only given to a job if the specifications are equal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,8 +113,8 @@ pub(crate) enum Made {
 
 impl Made {
     /// Reads the result for the root in this directory. Returns `None` if its maker is still running or was killed.
-    pub(crate) fn read(folder: &Path) -> Option<Self> {
-        record::read(&folder.join(MADE)).ok().flatten()
+    pub(crate) fn read(directory: &Path) -> Option<Self> {
+        record::read(&directory.join(RESULT_FILE)).ok().flatten()
     }
 
     /// Returns the root's first process, if the root is alive.
@@ -125,12 +125,12 @@ impl Made {
 }
 
 /// Adds the attempted operation to an error's message.
-trait Tried<T> {
-    fn tried(self, what: impl Display) -> io::Result<T>;
+trait ErrorContext<T> {
+    fn context(self, what: impl Display) -> io::Result<T>;
 }
 
-impl<T, E: Into<io::Error>> Tried<T> for Result<T, E> {
-    fn tried(self, what: impl Display) -> io::Result<T> {
+impl<T, E: Into<io::Error>> ErrorContext<T> for Result<T, E> {
+    fn context(self, what: impl Display) -> io::Result<T> {
         self.map_err(|error| trial::explained(what, &error.into()))
     }
 }

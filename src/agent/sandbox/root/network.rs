@@ -21,7 +21,7 @@ use rustix::fs::FileType;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
-use super::{Tried as _, devices};
+use super::{ErrorContext as _, devices};
 use crate::os::kernel;
 
 /// The root's address. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host, so it cannot clash with a
@@ -31,7 +31,7 @@ const GATEWAY: &str = "192.0.0.1";
 /// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
 const RESOLVER: &str = "192.0.0.3";
 /// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
-const APART: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
+const ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
 const TUN: &str = "/dev/net/tun";
 
 /// The network configuration of a fresh root.
@@ -58,19 +58,19 @@ impl Network {
         if !is_own {
             return Self { hosts, resolvers, ..Self::default() };
         }
-        let is_way_out = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
-        let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_way_out);
+        let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
+        let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_default_route);
         Self {
             is_own,
             interface: interface(&read("/proc/net/route")),
             has_ipv6,
             hosts,
-            resolvers: reachable(&resolvers),
+            resolvers: rewrite_resolvers(&resolvers),
         }
     }
 
     /// Returns `true` if the root has a private network with outside access, which requires pasta.
-    pub(super) fn leads_out(&self) -> bool {
+    pub(super) fn needs_pasta(&self) -> bool {
         self.is_own && (self.interface.is_some() || self.has_ipv6)
     }
 
@@ -78,12 +78,12 @@ impl Network {
     /// to serve it.
     pub(super) fn connect(&self, namespace: &File, log: File) -> io::Result<Child> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let folders = std::env::split_paths(&path).chain(["/usr/bin".into()]);
+        let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
         let program =
-            folders.map(|folder| folder.join("pasta")).find(|program| program.is_file()).ok_or_else(missing)?;
+            directories.map(|directory| directory.join("pasta")).find(|program| program.is_file()).ok_or_else(missing)?;
         let mut pasta = Command::new(program);
-        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(APART);
+        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
             pasta.args(["--address", ADDRESS, "--netmask", "29", "--gateway", GATEWAY]);
             // Forward DNS only if needed, because older releases rewrite all responses from the host's first resolver
@@ -99,7 +99,7 @@ impl Network {
         }
         // Pass the namespace as standard input, since newer releases close all other descriptors at startup.
         pasta.args(["--netns-only", "--no-netns-quit", "--netns", "/proc/self/fd/0"]).stdin(namespace.try_clone()?);
-        pasta.env_clear().current_dir("/").stdout(log.try_clone()?).stderr(log).uid(0).gid(0).spawn().tried("pasta")
+        pasta.env_clear().current_dir("/").stdout(log.try_clone()?).stderr(log).uid(0).gid(0).spawn().context("pasta")
     }
 }
 
@@ -111,7 +111,7 @@ fn interface(routes: &str) -> Option<String> {
 
 /// Rewrites a host's resolv.conf for use in another network namespace. pasta can only reach a loopback resolver if it
 /// is the host's first one.
-fn reachable(resolvers: &str) -> String {
+fn rewrite_resolvers(resolvers: &str) -> String {
     let server = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
     let first = resolvers.lines().filter_map(server).find(IpAddr::is_ipv4);
     let lines = resolvers.lines().filter_map(|line| match server(line) {
@@ -125,16 +125,16 @@ fn reachable(resolvers: &str) -> String {
 /// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the maker's
 /// mount namespace.
 pub(super) fn open_tun(staging: &Path) -> io::Result<()> {
-    let tun = fs::metadata(TUN).tried(format_args!("root.network = \"own\" needs {TUN}"))?;
+    let tun = fs::metadata(TUN).context(format_args!("root.network = \"own\" needs {TUN}"))?;
     if tun.mode() & 0o006 != 0o006 {
         devices::node(&staging.join("tun"), FileType::CharacterDevice, tun.rdev(), 0o666)?;
-        rustix::mount::mount_bind(staging.join("tun"), TUN).tried(TUN)?;
+        rustix::mount::mount_bind(staging.join("tun"), TUN).context(TUN)?;
     }
     Ok(())
 }
 
 /// Brings up the loopback interface in this process's new network namespace.
-pub(super) fn raise_loopback() -> io::Result<()> {
+pub(super) fn bring_up_loopback() -> io::Result<()> {
     const REQUEST: u16 = 1;
     const NEW_LINK: u16 = 16;
     let (index, up) = (1_u32.to_ne_bytes(), libc::IFF_UP.to_ne_bytes());
@@ -142,7 +142,7 @@ pub(super) fn raise_loopback() -> io::Result<()> {
     let header = [&32_u32.to_ne_bytes()[..], &NEW_LINK.to_ne_bytes(), &REQUEST.to_ne_bytes(), &[0; 8]].concat();
     let message = [&header[..], &[0; 4], &index, &up, &up].concat();
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
-    socket.and_then(|socket| rustix::net::send(socket, &message, SendFlags::empty())).map(drop).tried("loopback")
+    socket.and_then(|socket| rustix::net::send(socket, &message, SendFlags::empty())).map(drop).context("loopback")
 }
 
 #[cfg(test)]
@@ -153,8 +153,8 @@ mod tests {
     fn only_resolvers_on_the_loopback_get_another_address() {
         let host = "search corp\nnameserver 127.0.0.53\nnameserver\t10.0.0.2 # office\n# nameserver 127.0.0.1";
         let root = "search corp\nnameserver 192.0.0.3\nnameserver\t10.0.0.2 # office\n# nameserver 127.0.0.1\n";
-        assert_eq!(reachable(host), root);
-        assert_eq!(reachable("nameserver ::1\nnameserver 10.0.0.2\nnameserver 127.0.0.1\n"), "nameserver 10.0.0.2\n");
+        assert_eq!(rewrite_resolvers(host), root);
+        assert_eq!(rewrite_resolvers("nameserver ::1\nnameserver 10.0.0.2\nnameserver 127.0.0.1\n"), "nameserver 10.0.0.2\n");
     }
 
     #[test]
