@@ -1,19 +1,18 @@
-//! Namespaces that the executions of a lease share: one that begins later sees the processes and the shared memory of those
-//! that run.
+//! Lets a lease's executions share namespaces, so that a later one sees the processes and shared memory of those
+//! already running.
 //!
-//! A file in the lease's folder names the first process of the namespaces, which ends them when it ends. Its lock says who
-//! needs them: supervisors hold it together, for as long as they have an execution there; the first process must have it alone
-//! before it ends.
+//! A file in the lease's directory records the namespaces' first process, whose exit destroys them. The lock on that
+//! file tracks who needs them: supervisors hold it shared while they have an execution there, and the first process
+//! must take it exclusively before it exits.
 //!
 //! ```text
-//!   no process is named ──> held alone: the namespaces are made, their first process is named, and the lock is let go
-//!   one is named ─────────> held with others: they are entered, and the lock is kept as long as the execution lasts
+//!   no process recorded ──> exclusive lock: create the namespaces, record their first process, unlock
+//!   a process recorded ───> shared lock: join the namespaces, and keep the lock until the execution ends
 //! ```
 //!
-//! Invariants
-//! * Namespaces do not end while an execution is on its way into them.
+//! # Invariants
 //!
-//! Never here: what is in the namespaces, see `view`.
+//! * Namespaces are never destroyed while an execution is joining them.
 
 use std::fs::File;
 use std::io;
@@ -31,33 +30,33 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 use crate::os::process::Id;
 use crate::os::{open, process};
 
-/// The file, open.
+/// The open lock file that records the first process of a lease's shared namespaces.
 #[derive(Debug)]
 pub(super) struct SharedNamespaces(File);
 
-/// A supervisor's hold on the namespaces.
+/// A supervisor's lock on the shared namespaces.
 #[derive(Debug)]
 pub(super) struct NamespaceHold {
     file: SharedNamespaces,
-    /// The first process of namespaces that are there; none if they are to be made.
+    /// The first process of the existing namespaces, or `None` if this supervisor must create them.
     pub(super) joined: Option<Id>,
 }
 
 impl SharedNamespaces {
-    /// Opens the file, and makes it where it is missing.
+    /// Opens the lock file, creating it if needed.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path).map(Self)
     }
 
-    /// Waits for the right to enter the namespaces, or to make them.
+    /// Waits for the lock needed to join the namespaces, or to create them.
     pub(super) fn hold(self) -> io::Result<NamespaceHold> {
         loop {
             self.lock(FlockOperation::LockShared)?;
             if let Some(init) = self.named()? {
                 return Ok(NamespaceHold { file: self, joined: Some(init) });
             }
-            // The lock is let go before it is had alone, and another may be faster.
+            // Upgrading the lock releases it first, so another supervisor may win the race.
             self.lock(FlockOperation::LockExclusive)?;
             if self.named()?.is_none() {
                 return Ok(NamespaceHold { file: self, joined: None });
@@ -65,11 +64,12 @@ impl SharedNamespaces {
         }
     }
 
-    /// Whether the namespaces may end, now and for good: nobody is in them or on his way. For their first process.
+    /// Returns `true` if no execution is in the namespaces or joining them, and then prevents any from joining. Called
+    /// by their first process before it exits.
     pub(super) fn may_end(&self) -> bool {
         match rustix::fs::flock(&self.0, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,
-            // Who gets the lock next finds no name. Where there are no locks, nobody has joined.
+            // Clear the record for the next lock holder. If locking is unsupported, nobody can have joined.
             Ok(()) | Err(_) => {
                 if self.names_this_process() {
                     let _ = self.0.set_len(0);
@@ -79,12 +79,13 @@ impl SharedNamespaces {
         }
     }
 
-    /// Whether it is this process that is named. Where the disk was full it never was, and others have made namespaces of
-    /// their own since, whose first process is named now. In here processes have other numbers than outside; when they
-    /// started is the same.
+    /// Returns `true` if the file records this process.
+    ///
+    /// If the disk was full, this process was never recorded, and the file may name the first process of newer
+    /// namespaces. We compare start times, because pids differ inside and outside the namespace.
     fn names_this_process(&self) -> bool {
         let own = process::own().map(|own| own.start);
-        // Who cannot tell takes the name away: a process that is about to end must not be joined.
+        // If in doubt, clear the record: nobody must join a process that is about to exit.
         !matches!((self.read(), own), (Ok(Some(named)), Ok(start)) if named.start != start)
     }
 
@@ -97,13 +98,13 @@ impl SharedNamespaces {
         }
     }
 
-    /// The first process of the namespaces, if it lives.
+    /// Returns the recorded first process of the namespaces, if it is alive.
     fn named(&self) -> io::Result<Option<Id>> {
-        // One that was killed has left its name.
+        // A process that was killed leaves a stale record.
         Ok(self.read()?.filter(|init| process::is_alive(*init)))
     }
 
-    /// The name in the file; none where there is only a part of one.
+    /// Reads the recorded process. Returns `None` if the file is empty or incomplete.
     fn read(&self) -> io::Result<Option<Id>> {
         let (mut file, mut text) = (&self.0, String::new());
         file.rewind()?;
@@ -113,8 +114,8 @@ impl SharedNamespaces {
 }
 
 impl NamespaceHold {
-    /// Names the first process of namespaces that were made, and lets others in. Where the disk is full they find no name, and
-    /// make namespaces of their own.
+    /// Records the first process of newly created namespaces, and lets other executions join. If the disk is full, they
+    /// find no record and create their own.
     pub(super) fn name(&self, init: Id) {
         if let Err(error) = self.write(init) {
             log::say(&format!("later executions will not see this one: {error}"));
@@ -129,10 +130,10 @@ impl NamespaceHold {
         file.write_all(&serde_json::to_vec(&init).map_err(io::Error::other)?)
     }
 
-    /// Lets go, and wakes the first process, which may have waited for that.
+    /// Releases the lock and wakes the first process, which may be waiting to exit.
     fn let_go(&self, init: Id) {
         let _ = rustix::fs::flock(&self.file.0, FlockOperation::Unlock);
-        // It looks whenever a child may have ended.
+        // The first process rechecks the lock on every SIGCHLD.
         let _ = process::signal(init, Signal::CHILD, false);
     }
 }
@@ -145,8 +146,8 @@ impl Drop for NamespaceHold {
     }
 }
 
-/// From here on children of this process are in the pid namespace of `init`. Another user than root enters the user namespace
-/// that was made for it, and gets the rights there that its maker has.
+/// Puts this process's future children in the pid namespace of `init`. A non-root user first joins the matching user
+/// namespace, which gives it the same capabilities there as the creator.
 pub(super) fn enter_pids(init: Id) -> io::Result<()> {
     let pids = link(init, "pid")?;
     if !rustix::process::geteuid().is_root() {
@@ -155,17 +156,17 @@ pub(super) fn enter_pids(init: Id) -> io::Result<()> {
     enter(&pids, LinkNameSpaceType::ProcessID)
 }
 
-/// Enters the other namespaces of `init`, by its number outside.
+/// Joins the mount and IPC namespaces of `init`, which is identified by its pid on the host.
 pub(super) fn enter_view(init: Id) -> io::Result<()> {
     let (mounts, ipc) = (link(init, "mnt")?, link(init, "ipc")?);
-    // A thread that shares its working folder with others may not leave.
+    // A thread that shares its working directory with others cannot change its mount namespace.
     super::unshare(UnshareFlags::FS)?;
     enter(&ipc, LinkNameSpaceType::InterProcessCommunication)?;
     enter(&mounts, LinkNameSpaceType::Mount)
 }
 
-/// The namespace of this kind that `init` has made. Each thread has its own: one that has made none is still in that of this
-/// process.
+/// Opens the namespace of this kind that `init` created. Namespaces are per thread, so this looks for a thread whose
+/// namespace differs from ours.
 fn link(init: Id, name: &str) -> io::Result<File> {
     let opened = |path: &Path| {
         let file =
@@ -178,7 +179,7 @@ fn link(init: Id, name: &str) -> io::Result<File> {
         match opened(&thread?.path().join("ns").join(name)) {
             Ok((found, namespace)) if found != own => return Ok(namespace),
             Ok(_) => {}
-            // The thread may have ended just now.
+            // The thread may have just exited.
             Err(error) => refused = error,
         }
     }
@@ -209,11 +210,11 @@ mod tests {
         };
         let other = Id { start: own.start + 1, ..own };
         assert_eq!(left(other), Some(other), "who comes next can still join those");
-        // As seen from outside, where it has another number.
+        // This is how the process appears from outside the namespace, with a different pid.
         assert_eq!(left(Id { pid: own.pid + 1, ..own }), None);
     }
 
-    /// A number says nothing of a thread: they begin anew when the largest was given out.
+    /// Thread IDs wrap around, so the highest one need not be the thread that created the namespace.
     #[test]
     fn the_namespaces_are_those_of_the_thread_that_made_them() {
         let own = process::own().unwrap();
@@ -226,7 +227,7 @@ mod tests {
                 end.wait();
             });
             let made = told.recv();
-            // One that begins later, and has the higher number.
+            // Start a later thread, which has a higher ID.
             scope.spawn(|| end.wait());
             let found = link(own, "mnt").and_then(|found| open::identity(found.as_fd()));
             end.wait();

@@ -1,13 +1,13 @@
-//! Ends everything that a worker's own user has, at once.
+//! Atomically kills every process of a worker's dedicated user.
 //!
-//! A chain of processes, each of which forks and ends within a moment, is in no list for long enough to be killed from
-//! it. The kernel can signal every process that a user may signal, in one go that no fork gets past. Which these are depends on
-//! the caller's user: so a process of its own takes on the worker's user, gives up all other rights, and sends the signal.
+//! A chain of processes that each fork and exit immediately cannot be killed from a process listing. However, the
+//! kernel can signal every process that a user may signal in one operation, which no fork escapes. The set depends on
+//! the caller's user, so a helper process switches to the worker's user, drops all other privileges and sends the
+//! signal.
 //!
-//! Invariants
-//! * The process that sends the signal has no right over another user's processes.
+//! # Invariants
 //!
-//! Never here: whether the user has anything that is to live.
+//! * The process that sends the signal has no privileges over other users' processes.
 
 use std::io;
 use std::process::{ExitCode, Stdio};
@@ -20,7 +20,8 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 use crate::os::orphans;
 use crate::sandbox::{HelperTask, Launcher};
 
-/// Kills all processes of `uid`. False: the one that was to ask was ended first, by one of them.
+/// Kills all processes of `uid`. Returns `false` if the helper failed, for example because one of those processes
+/// killed it first.
 pub(crate) fn end(launcher: &Launcher, uid: u32) -> io::Result<bool> {
     let mut command = launcher.command(&HelperTask::Sweep { uid })?;
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -28,7 +29,7 @@ pub(crate) fn end(launcher: &Launcher, uid: u32) -> io::Result<bool> {
     Ok(asks.wait()?.success())
 }
 
-/// What the process does that asks.
+/// Runs the helper task that switches to `uid` and kills all of that user's processes.
 pub(crate) fn swept(uid: u32) -> ExitCode {
     match become_only(uid).and_then(|()| Ok(rustix::process::kill_process_group(Pid::INIT, Signal::KILL)?)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -39,7 +40,7 @@ pub(crate) fn swept(uid: u32) -> ExitCode {
     }
 }
 
-/// Leaves this thread with this user, and with no right beyond his.
+/// Switches this thread to this user and drops all its capabilities.
 fn become_only(uid: u32) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
     rustix::thread::set_thread_groups(&[])?;
@@ -47,7 +48,7 @@ fn become_only(uid: u32) -> io::Result<()> {
     rustix::thread::set_thread_res_uid(user, user, user)?;
     let none = CapabilitySet::empty();
     rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
-    // With root's rights the signal would end the host.
+    // Verify the switch, because with root's privileges the signal would kill every process on the host.
     let is_his = !user.is_root() && rustix::process::geteuid() == user && rustix::process::getuid() == user;
     if is_his && rustix::thread::capabilities(None)?.effective.is_empty() {
         Ok(())

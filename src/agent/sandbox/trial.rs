@@ -1,12 +1,11 @@
-//! What of the containment a host can do, found out by doing it.
+//! Detects which kinds of containment a host supports, by trying them.
 //!
-//! A process of its own contains itself exactly as a job would be, and executes a path that cannot be one: below a file.
-//! The system refuses that with "not a folder" only after everything before it went well, so nothing is ever run.
+//! A helper process contains itself exactly as a job would, and then executes an impossible path, one below a regular
+//! file. The kernel only fails that with ENOTDIR if every earlier step succeeded, so nothing is ever run.
 //!
-//! Invariants
-//! * What is not tried with success is not used.
+//! # Invariants
 //!
-//! Never here: what is used instead.
+//! * A kind of containment is only used if its trial succeeded.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -21,15 +20,17 @@ use super::job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 use super::view::{PRIVATE, View};
 use crate::sandbox::{HelperTask, Launcher};
 
-/// Never a program, since it is below a file, and refused as nothing before it is.
+/// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
+/// returns.
 const NO_PROGRAM: &str = "/dev/null/program";
-/// The status of a trial that failed for a reason that may pass.
+/// The exit code of a trial that failed for a transient reason.
 const TRY_AGAIN: u8 = 75;
 
-/// Tries a containment in the agent's folder `state`; an error says what is not possible here.
+/// Tries a kind of containment, using scratch space in the agent's `state` directory. The error says what this host
+/// does not support.
 pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
     let scratch = state.join("trial");
-    // An agent that died in its trial left it.
+    // An agent that crashed during a trial may have left the directory behind.
     let clear = || match fs::remove_dir_all(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -62,7 +63,8 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     for (_, name) in PRIVATE {
         let folder = scratch.join("private").join(name);
         fs::create_dir_all(&folder)?;
-        // As a job has it. Where the agent keeps its files to itself and its state below /tmp, it is on the way to all else.
+        // Set the owner as for a real job. With a restrictive umask and a state directory under /tmp, every other path
+        // goes through this one.
         super::hand_over(&folder, uid)?;
     }
     if uid.is_some() {
@@ -72,7 +74,7 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     Ok(work)
 }
 
-/// What the trial's process does.
+/// Runs the helper task that performs a containment trial.
 pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
     let null = || io::Result::Ok(fs::OpenOptions::new().write(true).open("/dev/null")?.into());
     let pipes = null().and_then(|stdout| Ok(JobPipes { stdin: None, stdout, stderr: null()? }));
@@ -91,8 +93,8 @@ fn failed(words: &str, passes: bool) -> ExitCode {
     if passes { ExitCode::from(TRY_AGAIN) } else { ExitCode::FAILURE }
 }
 
-/// Whether what failed may work in a moment: for want of memory, processes or open files. Namespaces are refused for good
-/// with "no space left", too.
+/// Returns `true` if an error may be transient, such as a lack of memory, processes or file descriptors. ENOSPC does
+/// not count, because it also means that namespaces are disabled.
 pub(crate) fn may_pass(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, OutOfMemory, TimedOut, WouldBlock};
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
@@ -100,7 +102,8 @@ pub(crate) fn may_pass(error: &io::Error) -> bool {
         || matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// An error with what was tried. The system's number, by which some are known to pass, does not outlast that; the kind does.
+/// Prefixes an error with the attempted operation. That loses the OS error number, so transient errors are marked with
+/// the kind `Interrupted`.
 pub(super) fn explained(what: impl fmt::Display, error: &io::Error) -> io::Error {
     let kind = if may_pass(error) { io::ErrorKind::Interrupted } else { error.kind() };
     io::Error::new(kind, format!("{what}: {error}"))

@@ -1,25 +1,24 @@
-//! A name for a job's user: programs ask for one (`whoami`, `ssh`, `git`), and fail for a number that has none.
+//! Gives a job's user a name, because programs such as `whoami`, `ssh` and `git` fail for a uid without one.
 //!
-//! The host's own tables stay as they are. In its mount namespace a job sees copies of them with one line more, made when
-//! the job begins, in memory.
+//! The host's /etc/passwd and /etc/group are not changed. In its mount namespace, a job sees in-memory copies with one
+//! extra line, made when the job starts.
 //!
-//! Invariants
-//! * The copies belong to the agent; no job can change what another program reads there.
+//! # Invariants
 //!
-//! Never here: mounting; users that only a directory service knows.
+//! * The copies belong to the agent, so no job can change what another program reads from them.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The shell of a job's user.
+/// The login shell of a job's user.
 pub(crate) const SHELL: &str = "/bin/sh";
 
-/// The host's tables, with their copies' names.
+/// The host's user and group databases, each with the file name of its copy.
 const TABLES: [(&str, &str); 2] = [("/etc/passwd", "passwd"), ("/etc/group", "group")];
 
-/// What a job's user is called; none for the agent's own.
+/// Returns the user name for a job's uid. `None` stands for the agent's own user.
 pub(crate) fn name_of(uid: Option<u32>) -> String {
     let Some(uid) = uid else { return agents_name() };
     format!("remuda-{uid}")
@@ -33,10 +32,10 @@ fn agents_name() -> String {
     name.map_or(uid.clone(), |(name, _)| name.to_owned())
 }
 
-/// Makes the copies in a folder, with this user in them; each with the table that it is for. A host without a table has no
-/// copy of it.
+/// Writes copies of the user and group databases, with this user added, to `directory`. Returns pairs of the original's
+/// path and the copy's. A database that the host lacks is skipped.
 pub(super) fn write(folder: &Path, uid: u32, home: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-    // The tables' own separators cannot stand in them.
+    // A field cannot contain the file's separator characters.
     let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
     let name = name_of(Some(uid));
     let mut copies = Vec::new();
@@ -56,7 +55,7 @@ pub(super) fn write(folder: &Path, uid: u32, home: &Path) -> io::Result<Vec<(Pat
         text.extend(line.into_bytes());
         let copy = folder.join(copy);
         let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&copy)?;
-        // Whatever the agent's umask is.
+        // Set the mode explicitly, regardless of the agent's umask.
         rustix::fs::fchmod(&file, rustix::fs::Mode::from_raw_mode(0o644))?;
         file.write_all(&text)?;
         copies.push((fs::canonicalize(table)?, copy));

@@ -1,24 +1,24 @@
-//! What a job sees of the host's files: everything that its user may read, but places of its own where hosts collect dirt.
+//! Builds a job's view of the host's file system: everything that its user may read, but with private copies of the
+//! directories where leftovers accumulate.
 //!
-//! In a mount namespace of its own the job has a /tmp, a /var/tmp and a /dev/shm of its own, a /proc of its own
-//! processes, and of the agent's folder nothing but its own part. Folders keep their paths: where one lies below something
-//! hidden, or below a folder that the job's user may not enter, its way is built anew over the hidden part.
+//! In its mount namespace, the job has its own /tmp, /var/tmp and /dev/shm, a /proc with only its own processes, and
+//! only its own part of the agent's directory. Directories keep their paths. If one is below a hidden directory, or
+//! below one that the job's user may not enter, its parents are recreated on top of the hidden part.
 //!
 //! ```text
-//!   <lease>/tmp      ──> /tmp                  on disk: large files are usual there
+//!   <lease>/tmp      ──> /tmp                  on disk, since large files are common there
 //!   <lease>/var-tmp  ──> /var/tmp
-//!   tmpfs            ──> /dev/shm, the agent's folder, folders that the job's user may not enter
-//!                        /etc/passwd and group: the host's, with the job's user in them
-//!                        what a daemon answers for those tables, which knows nothing of that user
-//!   <lease>/work, home, run, $TMPDIR, further folders ──> their own paths
+//!   tmpfs            ──> /dev/shm, the agent's directory, directories that the job's user may not enter
+//!                        /etc/passwd and group: the host's, with the job's user added
+//!                        nscd's socket directory, since nscd does not know that user
+//!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
 //! ```
 //!
-//! Invariants
-//! * No mount made here or later by the job is seen outside the namespace; the host's own changes are seen inside.
-//! * What is to be shown is opened before anything is hidden, and no symlink is followed to it.
+//! # Invariants
 //!
-//! Never here: processes, users.
+//! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in.
+//! * Directories to expose are opened before anything is hidden, without following symlinks.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -36,38 +36,40 @@ use super::privileges::UMASK;
 use super::{trial, user_names};
 use crate::os::open;
 
-/// Where a job gets a folder of its own on disk, with its name in [`View::private`].
+/// The paths at which a job gets a private directory on disk, each with that directory's name in [`View::private`].
 pub(crate) const PRIVATE: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "var-tmp")];
-/// Where memory is shared by name.
+/// The directory that holds named shared memory.
 const SHARED_MEMORY: &str = "/dev/shm";
-/// Where a daemon answers for the tables of users: programs ask it first, and take its word that there is no such user.
+/// The socket directory of the name service cache daemon. It is hidden because programs ask the daemon first and would
+/// be told that the job's user does not exist.
 const NAME_SERVICE: &str = "/run/nscd";
-/// Where POSIX message queues are seen, if at all.
+/// The mount point of POSIX message queues, on hosts that have one.
 const QUEUES: &str = "/dev/mqueue";
 
-/// The folders of a job's view.
+/// The directories to hide and expose in a job's mount namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct View {
-    /// The agent's own folder, which is hidden.
+    /// The agent's state directory, which is hidden.
     pub(crate) hidden: PathBuf,
-    /// What is shown at its own path.
+    /// The directories to expose at their own paths.
     pub(crate) shown: Vec<PathBuf>,
-    /// The folder of [`PRIVATE`].
+    /// The directory that contains the [`PRIVATE`] directories.
     pub(crate) private: PathBuf,
-    /// The user's home.
+    /// The home directory of the job's user.
     pub(crate) home: PathBuf,
-    /// Short paths at which shown folders are as well, each with the folder.
+    /// Additional short paths for exposed directories, as pairs of the short path and the directory.
     #[serde(default)]
     pub(crate) short_paths: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Enters namespaces for mounts and for IPC, and makes the view in them. `uid`: the job's user, where it is not this one.
+/// Enters new mount and IPC namespaces and builds the view in them. `uid` is the job's user, if that differs from the
+/// current one.
 pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
-    // Folders that are made here are on the job's way, whatever the agent's own umask is.
+    // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
         .map_err(|error| said("unshare", Path::new("/"), error))?;
-    // Downwards only: what an operator unmounts does not stay busy in here.
+    // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", flags).map_err(|error| said("no propagation", Path::new("/"), error.into()))?;
 
@@ -99,7 +101,7 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     if let Some(uid) = uid {
         if let Some(service) = folder_at(NAME_SERVICE) {
             match mount("tmpfs", &service, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755") {
-                // The daemon has just ended.
+                // The daemon has just exited.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 mounted => mounted?,
             }
@@ -107,12 +109,12 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
         fs::create_dir_all(&view.hidden).map_err(|error| said("make", &view.hidden, error))?;
         for (table, copy) in user_names::write(&view.hidden, uid, &view.home)? {
             place(&file(&copy)?, &table)?;
-            // What is in place needs no name elsewhere.
+            // The bind mount keeps the copy alive, so its name can go.
             fs::remove_file(&copy)?;
         }
     }
     for (point, tree) in &shown {
-        // Within what was covered; elsewhere it is there.
+        // This only creates directories under a hidden path. Elsewhere they already exist.
         fs::create_dir_all(point).map_err(|error| said("way to", point, error))?;
         place(tree, point)?;
     }
@@ -122,8 +124,8 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     mount("proc", Path::new("/proc"), MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")
 }
 
-/// What is hidden: the agent's folder, and of each shown folder's way the outermost part that others may not enter. The
-/// outermost ones only: one cover hides what is below.
+/// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
+/// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
 fn covers(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
     let mut covers = BTreeSet::from([view.hidden.clone()]);
     for folder in view.shown.iter().filter(|_| others) {
@@ -144,12 +146,12 @@ fn covers(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
     Ok(covers)
 }
 
-/// A folder by a name that may be a symlink of the host's; none if it is not there.
+/// Resolves a host directory that may be a symlink. Returns `None` if it does not exist.
 fn folder_at(name: &str) -> Option<PathBuf> {
     fs::canonicalize(name).ok().filter(|path| path.is_dir())
 }
 
-/// A folder with all mounts below it, in no place yet.
+/// Returns a detached clone of a directory and all the mounts below it.
 fn tree(folder: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
     let opened = match open::open_folder(folder, true) {
@@ -164,7 +166,7 @@ fn tree(folder: &Path) -> io::Result<OwnedFd> {
     rustix::mount::open_tree(&opened, c"", flags).map_err(|error| said("copy", folder, error.into()))
 }
 
-/// A file, in no place yet.
+/// Returns a detached bind mount of a file.
 fn file(path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
     rustix::mount::open_tree(CWD, path, flags).map_err(|error| said("copy", path, error.into()))

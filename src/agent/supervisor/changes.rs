@@ -1,10 +1,8 @@
-//! Waiting for a job's output, and for its end.
+//! Waits for a job to produce output or exit.
 //!
-//! The kernel says when a file in the records' folder has changed, so that who is attached has each line at once, and a job that
-//! says nothing costs next to nothing. That a supervisor was killed changes nothing there, and is looked for now and then. Where
-//! the kernel says nothing, the files are looked at again and again.
-//!
-//! Never here: reading output.
+//! inotify reports changes to the job's record directory, so attached clients get each line immediately and a silent
+//! job costs almost nothing. A supervisor that is killed changes no file, so we also poll occasionally. Without
+//! inotify, we poll frequently instead.
 
 use std::time::Duration;
 
@@ -13,22 +11,22 @@ use crate::host::LeasePaths;
 use crate::os::notices;
 use crate::os::notices::Watch;
 
-/// How often it is looked whether the supervisor lives, where the kernel says all else.
+/// The interval for checking that the supervisor is alive, when inotify reports everything else.
 const KILLED: Duration = Duration::from_millis(250);
 
-/// Changes of an execution's output and state.
+/// Watches an execution for changes to its output or state.
 #[derive(Debug)]
 pub struct Changes {
     watch: Option<Watch>,
 }
 
 impl Changes {
-    /// Those from now on.
+    /// Starts watching an execution.
     pub fn of(lease: &LeasePaths) -> Self {
         Self { watch: notices::watch(&lease.records(), says_something).ok() }
     }
 
-    /// Waits until it is time to look at the files again. May be dropped at any time.
+    /// Waits until the execution's files should be checked again. This method is cancel-safe.
     pub async fn next(&self) {
         match &self.watch {
             Some(watch) => drop(tokio::time::timeout(KILLED, watch.changed()).await),
@@ -37,7 +35,7 @@ impl Changes {
     }
 }
 
-/// Whether a file of this name has output in it, or says how the job has ended.
+/// Returns `true` if a file with this name holds output or the job's exit status.
 fn says_something(name: &[u8]) -> bool {
     name.starts_with(b"out.") || name.starts_with(b"err.") || name == b"exit.json"
 }

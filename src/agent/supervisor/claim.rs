@@ -1,12 +1,11 @@
-//! Taking a job on: the one moment in which a supervisor decides whether it is the lease's.
+//! Claims a job for a supervisor, so that each job gets exactly one.
 //!
-//! Under the lease's lock it looks whether another was faster or the lease was stopped, and allocates the space of the
-//! records that follow before it says in `lease.json` that the job is its own.
+//! Holding the lease's lock, the supervisor checks that no other supervisor has claimed the job and that the lease has
+//! not been stopped. It then allocates space for the later records, and finally writes `lease.json`.
 //!
-//! Invariants
-//! * Nothing is taken on whose end could not be recorded.
+//! # Invariants
 //!
-//! Never here: starting the job.
+//! * A job is only claimed if there is space to record its exit.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,12 +21,12 @@ use crate::os::cgroup::{Cgroup, account_memory_in};
 use crate::os::record::Slot;
 use crate::os::{process, record};
 
-/// A line for the supervisor's log, if the disk has room for it.
+/// Writes a line to the supervisor's log, ignoring errors such as a full disk.
 pub(super) fn say(words: &str) {
     let _ = writeln!(io::stderr(), "{words}");
 }
 
-/// What there is once a job was taken on.
+/// The resources that a supervisor holds once it has claimed a job.
 pub(super) struct ClaimedJob {
     pub(super) spec: Spec,
     pub(super) record: SupervisorRecord,
@@ -35,13 +34,14 @@ pub(super) struct ClaimedJob {
     pub(super) slots: Slots,
 }
 
-/// The space of the records that follow.
+/// The preallocated space for the records that the supervisor writes later.
 pub(super) struct Slots {
     pub(super) lease: Slot,
     pub(super) exit: Slot,
 }
 
-/// Takes on the job whose records are in `folder`, unless another supervisor has or its lease was stopped.
+/// Claims the job whose records are in `directory`. Returns `None` if it has no spec, another supervisor has claimed
+/// it, or its lease was stopped.
 pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
     let _ = rustix::process::setsid();
     let _lock = super::forbid::lock(lease)?;
@@ -51,10 +51,10 @@ pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob
     if settled {
         return Ok(None);
     }
-    // Open before the record is there: from then on signals and input are sent.
+    // Open the FIFO before writing the record, because the agent may send signals and input as soon as it exists.
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let control = OpenOptions::new().read(true).write(true).custom_flags(flags).open(folder.join("control"))?;
-    // Without rights to either, orphans go to the host's first process; the environment mark still finds them.
+    // If this fails, orphans go to the host's init process, and can still be found by their environment mark.
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     let grouped = spec.group.as_deref().is_some_and(|path| match groups(path) {
         Ok(()) => true,
@@ -90,14 +90,14 @@ pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob
     Ok(Some(ClaimedJob { spec, record, control, slots }))
 }
 
-/// Tells the agent that the job was taken on: by closing standard output, to which nothing is written. It looks by itself, too,
-/// if later.
+/// Tells the agent that the job was claimed, by closing the otherwise unused standard output. The agent also polls, so
+/// this only makes it notice sooner.
 fn tell_agent() {
     let null = OpenOptions::new().write(true).open("/dev/null");
     let _ = null.and_then(|null| Ok(rustix::stdio::dup2_stdout(null)?));
 }
 
-/// Who started this process, if it is still there.
+/// Returns this process's parent, if it still exists.
 fn parent() -> io::Result<Option<process::Id>> {
     let Some(pid) = rustix::process::getppid() else { return Ok(None) };
     Ok(process::read(pid.as_raw_nonzero().get())?.map(|process| process.id))
@@ -107,7 +107,7 @@ fn groups(path: &Path) -> io::Result<()> {
     let lease = Cgroup::at(path.to_path_buf());
     lease.child("job").create()?;
     lease.child("self").create()?;
-    // For systemd-oomd, which looks for the largest of the innermost groups, and passes over those without an account.
+    // systemd-oomd kills the largest leaf cgroup, and skips those without memory accounting.
     account_memory_in(lease.path());
     lease.child("self").enter()
 }

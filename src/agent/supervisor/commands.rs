@@ -1,12 +1,12 @@
-//! The commands of a job and their output, for those who only look: while its lease lasts, and afterwards in the host's archive.
+//! Gives read-only access to a job's commands and output, both during its lease and afterwards from the host's archive.
 //!
-//! Output moves there segment by segment, so a reader looks in the lease's folder first and then in the archive, and misses none.
+//! Output moves to the archive one segment at a time. A reader checks the lease's directory first and the archive
+//! second, so it misses nothing. `host::archive` decides how much is kept.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * Nothing here takes a lock that a job waits for.
-//! * Neither the environment nor what was shown at a terminal is kept or given out.
-//!
-//! Never here: who may look; how much is kept, see `host::archive`.
+//! * A job's environment and terminal output are never archived or returned.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -25,19 +25,19 @@ use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
-/// What the ids of visitors' commands begin with.
+/// The prefix of the execution IDs of visitors' commands.
 pub(crate) const VISITOR: &str = "visit-";
-/// The id of the copy that makes the results of a detached job.
+/// The execution ID of the copy that collects a detached job's results.
 pub(crate) const RESULTS: &str = "remuda-results";
-/// In the folder of a lease that the agent has taken over.
+/// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
 pub(crate) const DETACHED: &str = "detached.json";
 
 mod limits {
-    /// Commands with an id that are listed and kept: the last ones.
+    /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
     pub(super) const COMMANDS: usize = 100;
-    /// Bytes of each command's words.
+    /// The maximum number of bytes kept of each command's arguments.
     pub(super) const WORDS: usize = 4 << 10;
-    /// What a folder or a small file takes of a disk.
+    /// The estimated disk usage of a directory or small file.
     pub(super) const BLOCK: u64 = 4 << 10;
 }
 
@@ -57,33 +57,34 @@ impl DetachedJob {
     }
 }
 
-/// `job.json`.
+/// A summary of a job and its commands, archived as `job.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobRecord {
     worker: String,
     job: String,
-    /// Of the lease's secret, by which its holder reads.
+    /// The SHA-256 hash of the lease's secret, which authorizes its holder to read the output.
     pub(crate) secret_sha256: Vec<u8>,
-    /// In the order of their start.
+    /// The job's commands, in the order in which they started.
     pub(crate) commands: Vec<CommandRecord>,
     #[serde(flatten)]
     weight: Weight,
-    /// It was read from the archive.
+    /// Whether this record was read from the archive.
     #[serde(skip)]
     pub(crate) is_archived: bool,
 }
 
-/// One command of a job.
+/// A summary of one of a job's commands.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CommandRecord {
-    /// None for the lease's own.
+    /// The execution ID, or `None` for the lease's main command.
     pub(crate) id: Option<String>,
-    /// For results the paths, whole, as `transfer::to_text` writes them.
+    /// The command and its arguments. For a results copy, these are the untruncated paths as encoded by
+    /// `transfer::to_text`.
     pub(crate) words: Vec<String>,
     pub(crate) started_unix_ms: u64,
     pub(crate) running: bool,
     pub(crate) exit: Option<Exit>,
-    /// Of standard output and error.
+    /// The lengths of standard output and standard error.
     pub(crate) bytes: [u64; 2],
     pub(crate) readable: bool,
     pub(crate) is_results: bool,
@@ -91,18 +92,18 @@ pub(crate) struct CommandRecord {
 
 const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
-/// What is known of a lease's job; none if it ran no command, or nothing was kept.
+/// Returns the record of a lease's job, or `None` if it ran no command or nothing was kept.
 pub(crate) fn of(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     if let Some(kept) = archived(lease) {
         return Ok(Some(kept));
     }
     let live = live(lease)?;
-    // The lease's folder may have gone while it was read.
+    // Check the archive again, since the lease's directory may have been removed while we read it.
     Ok(archived(lease).or(live))
 }
 
 fn archived(lease: &LeasePaths) -> Option<JobRecord> {
-    // A power cut may have left a part of it.
+    // A power cut may have left the record incomplete.
     let kept: JobRecord = record::read(&kept_folder(&lease.execution(None)).join(RECORD)).ok()??;
     (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
 }
@@ -112,7 +113,7 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR)));
     let started =
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
-    // The lease's own command stays the first.
+    // Keep the lease's main command first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
     for one in &all {
@@ -135,7 +136,7 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     Ok(job)
 }
 
-/// None for a copy, and for what was not started.
+/// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
 fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandRecord>> {
     let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
@@ -179,13 +180,13 @@ fn cut(words: impl Iterator<Item = String>) -> Vec<String> {
     kept
 }
 
-/// Where the archive has an execution's output.
+/// Returns the archive directory for an execution's output.
 fn kept_folder(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().folder_of(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
-/// Up to `max` bytes of an execution's output from `offset` on, or from the next byte that is still there.
+/// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
 pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
     let places = [stream.path(execution), kept_folder(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
@@ -212,7 +213,8 @@ fn open(segment: &Path) -> Option<File> {
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
-/// Moves commands and output of the leases up to `run` to the archive. What cannot be kept goes with its lease, and fails nothing.
+/// Moves the commands and output of all leases up to the token `run` into the archive. Failures are only logged, and
+/// the output is then deleted with its lease.
 pub(crate) fn keep(roots: &Roots, run: u64) {
     if !roots.host().keeps_output() {
         return;
@@ -247,7 +249,7 @@ fn keep_one(lease: &LeasePaths) -> io::Result<()> {
     }
     let unread = lease.folder().join(DETACHED).exists();
     lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
-        // Else an earlier cleaning run has written it, when all was still there.
+        // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {
             let is_well = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
             let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(is_well));

@@ -1,13 +1,12 @@
-//! Reading a stream for the last time: what was taken is removed.
+//! Reads a stream destructively, deleting each segment once it has been consumed.
 //!
-//! Each segment begins where the one before it ends. So the next one is found by its name, without a look at the folder, and
-//! nothing follows in one segment once there is the next. Into a pipe the kernel passes the pages of a segment on, and copies
-//! nothing.
+//! Each segment starts where the previous one ends. The next segment can therefore be opened by name without listing
+//! the directory, and a segment never grows once its successor exists. Data goes into pipes with `splice`, so it is not
+//! copied.
 //!
-//! Invariants
-//! * The last segment stays: its name and its length say where the stream ends.
+//! # Invariants
 //!
-//! Never here: waiting for more.
+//! * The last segment is never deleted, because its name and length mark the end of the stream.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -19,33 +18,33 @@ use rustix::pipe::{SpliceFlags, splice};
 
 use super::spool::path_of;
 
-/// Takes the bytes of a stream in their order.
+/// Consumes the bytes of a stream in order.
 #[derive(Debug)]
 pub(super) struct Consumer {
     stream: PathBuf,
-    /// The next byte to take.
+    /// The offset of the next byte to consume.
     offset: u64,
-    /// The segment that has it or will have it: where it begins, and the file.
+    /// The start offset and file of the segment that has, or will have, the next byte.
     segment: Option<(u64, File)>,
 }
 
 impl Consumer {
-    /// Begins with the first byte of the stream, which need not be there yet.
+    /// Creates a consumer at the start of a stream, which need not exist yet.
     pub(super) fn new(stream: PathBuf) -> Self {
         Self { stream, offset: 0, segment: None }
     }
 
-    /// How many bytes were taken.
+    /// Returns the number of bytes consumed so far.
     pub(super) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// How many bytes can be taken now; there may be more behind them.
+    /// Returns the number of bytes that can be consumed now. Later segments may hold more.
     pub(super) fn available(&mut self) -> io::Result<u64> {
         loop {
             if let Some((begin, file)) = &self.segment {
                 let left = (begin + file.metadata()?.len()).saturating_sub(self.offset);
-                // One that is still empty is filled under its name.
+                // An empty segment will be filled in place, so stay on it.
                 if left > 0 || *begin == self.offset {
                     return Ok(left);
                 }
@@ -56,13 +55,13 @@ impl Consumer {
                 Err(error) => return Err(error),
             };
             if let Some((before, _)) = self.segment.replace((self.offset, next)) {
-                // What cannot be removed goes with the lease's folder.
+                // If this fails, the segment is deleted with the lease's directory.
                 let _ = fs::remove_file(path_of(&self.stream, before));
             }
         }
     }
 
-    /// Moves up to `most` of the next bytes into a pipe. Fails where that is full, or where the filesystem cannot do so.
+    /// Moves up to `max_bytes` into a pipe. Fails if the pipe is full or the filesystem does not support `splice`.
     pub(super) fn splice(&mut self, pipe: impl AsFd, most: u64) -> io::Result<u64> {
         let Some((begin, file)) = &self.segment else { return Ok(0) };
         let mut from = self.offset - begin;
@@ -72,7 +71,7 @@ impl Consumer {
         Ok(moved)
     }
 
-    /// Up to `most` of the next bytes, which stay the next ones.
+    /// Returns up to `max_bytes` of the next bytes without consuming them.
     pub(super) fn peek(&self, most: usize) -> io::Result<Vec<u8>> {
         let Some((begin, file)) = &self.segment else { return Ok(Vec::new()) };
         let mut data = vec![0; most];
@@ -81,7 +80,7 @@ impl Consumer {
         Ok(data)
     }
 
-    /// Takes so many bytes, which were seen.
+    /// Consumes `count` bytes that were returned by [`Self::peek`].
     pub(super) fn take(&mut self, count: usize) {
         self.offset += count as u64;
     }
@@ -104,7 +103,7 @@ mod tests {
         let (mut reader, pipe) = io::pipe().unwrap();
         let mut seen = Vec::new();
         for (round, part) in bytes.chunks(23).enumerate() {
-            // As agents of other releases write it, too.
+            // Alternate between both ways of writing, since agents of other releases use the first.
             if round % 2 == 0 {
                 Writer::open(&stream, 10, u64::MAX).unwrap().append(part);
             } else {
@@ -136,7 +135,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let stream = folder.path().join("in");
         let mut consumer = Consumer::new(stream.clone());
-        // A full disk may leave one without any bytes.
+        // A full disk may leave an empty segment.
         File::create(path_of(&stream, 0)).unwrap();
         assert_eq!(consumer.available().unwrap(), 0);
         for part in [&b"abc"[..], b"de"] {

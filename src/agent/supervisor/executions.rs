@@ -1,13 +1,12 @@
-//! The executions of a lease: its own command, and those with ids that run after or beside it.
+//! Lists and manages a lease's executions: its main command, and the commands with IDs that run alongside or after it.
 //!
-//! Each has a folder of records and streams: that of the lease's own command is the lease's folder, the others are in
-//! `executions/<id>` below it.
+//! Each execution has a directory of records and streams. The main command uses the lease's directory, and the others
+//! use `executions/<id>` below it.
 //!
-//! Invariants
-//! * An id means one command for as long as the lease lasts.
-//! * Records stay until the lease is cleaned, since its processes are found by them.
+//! # Invariants
 //!
-//! Never here: starting or ending one.
+//! * An ID refers to the same command for the whole lease.
+//! * Records are kept until the lease is cleaned, because they are used to find its processes.
 
 use std::{fs, io};
 
@@ -16,20 +15,20 @@ use super::{finished, spare, spool};
 use crate::host::LeasePaths;
 use crate::os::record;
 
-/// The lease's own command, started or not, and every execution with an id.
+/// Returns the lease's main command, whether or not it has started, followed by every execution with an ID.
 pub(crate) fn all(lease: &LeasePaths) -> Vec<LeasePaths> {
     let entries = fs::read_dir(lease.executions()).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| entry.file_name().to_str().map(|id| lease.execution(Some(id))));
     std::iter::once(lease.execution(None)).chain(named).collect()
 }
 
-/// The digest of what was asked for under the id that is meant; none if the id is new.
+/// Returns the digest of the request that started this execution, or `None` if its ID is new.
 pub(crate) fn digest(lease: &LeasePaths) -> io::Result<Option<String>> {
     Ok(record::read::<Spec>(&lease.records().join("spec.json"))?.map(|spec| spec.digest))
 }
 
-/// Removes what is kept of an execution's output and input. False: it has not ended, or something that it started may still
-/// write there.
+/// Deletes an execution's stored output and input. Returns `false`, deleting nothing, if it or any process that it
+/// started may still be writing.
 pub fn remove_output(lease: &LeasePaths) -> io::Result<bool> {
     if !finished::is_over(lease) {
         return Ok(false);

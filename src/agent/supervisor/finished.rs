@@ -1,14 +1,14 @@
-//! Whether a supervisor ended by itself, with no process of its job left: a file in the lease's folder says so.
+//! Records, with a marker file, that a supervisor exited normally and left no job processes behind.
 //!
-//! A supervisor ends when nothing that its job started is left, and writes this last of all. One that is gone without it was
-//! killed, and the orphans that it had adopted are another process's children. Where these cannot be found, each cleaning run
-//! reports that processes may be left, until an operator has looked at the host and removed the lease's folder.
+//! A supervisor exits once none of its job's processes is left, and writes the marker last. If it is gone without a
+//! marker, it was killed, and the orphans that it had adopted now have another parent. If they cannot be found, every
+//! cleaning run reports that processes may remain, until an operator inspects the host and removes the lease's
+//! directory.
 //!
-//! Invariants
-//! * The file's space is there before the job is.
-//! * Nothing is written where a job has put a link in the place of the folder, or on the way there.
+//! # Invariants
 //!
-//! Never here: looking for those who were left.
+//! * The marker's space is reserved before the job starts.
+//! * Nothing is written if a job has replaced the directory, or one of its parents, with a symlink.
 
 use std::path::Path;
 
@@ -20,16 +20,16 @@ use crate::host::LeasePaths;
 use crate::os::{open, process};
 
 const OVER: &str = "over";
-/// The same, before it is said.
+/// The name of the reserved marker file until it is renamed.
 pub(super) const READY: &str = "over.ready";
 
-/// Writes it. The agent does so, too, for a supervisor without children that it is about to kill.
+/// Writes the marker. The agent also calls this for a childless supervisor that it is about to kill.
 pub(crate) fn record_end(folder: &Path) {
     let opened = match open::open_folder(folder, true) {
         Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(folder, false),
         opened => opened,
     };
-    // Without the file the supervisor counts as killed, which errs on the safe side.
+    // Without the marker, the supervisor counts as killed, which errs on the safe side.
     let Ok(Some(folder)) = opened else { return };
     if rustix::fs::renameat(&folder, READY, &folder, OVER).is_err() {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -37,12 +37,12 @@ pub(crate) fn record_end(folder: &Path) {
     }
 }
 
-/// Whether this lease's supervisor is gone and has not written that no process was left.
+/// Returns `true` if this execution's supervisor is gone without having written the marker.
 pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
     !process::is_alive(record.supervisor) && !is_over(lease)
 }
 
-/// Whether the execution's supervisor has written that no process was left.
+/// Returns `true` if the execution's supervisor has recorded that no process was left.
 pub(super) fn is_over(lease: &LeasePaths) -> bool {
     lease.records().join(OVER).exists()
 }

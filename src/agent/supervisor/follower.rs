@@ -1,10 +1,8 @@
-//! Reading a stream in order while it is written, without losing any of it.
+//! Reads a stream in order while it is being written, without losing any data.
 //!
-//! A follower holds a shared lock on the segment that has its next byte. The writer drops nothing that is locked: at its
-//! limit it waits, and with it the job, as with a pipe. The kernel releases the lock when the reader's process ends,
-//! however that happens, so the writer never waits for a reader that is gone.
-//!
-//! Never here: waiting for more.
+//! A follower holds a shared lock on the segment that has its next byte. The writer never drops a locked segment. At
+//! its size limit it waits instead, which blocks the job as a full pipe would. The kernel releases the lock however the
+//! reader's process ends, so the writer never waits for a dead reader.
 
 use std::fs::File;
 use std::io;
@@ -20,44 +18,44 @@ use super::spool::{Chunk, path_of, segments};
 use crate::os::file_lock;
 use crate::os::file_lock::Lock;
 
-/// Follows a stream.
+/// A reader that keeps the writer from dropping the part of a stream that it has not read.
 #[derive(Debug)]
 pub(crate) struct Follower {
     stream: PathBuf,
-    /// The next byte to read.
+    /// The offset of the next byte to read.
     offset: u64,
-    /// The segment that has it or will have it: where it begins, and the file, which is locked.
+    /// The start offset and locked file of the segment that has, or will have, the next byte.
     segment: Option<(u64, LockedFile)>,
 }
 
 impl Follower {
-    /// Follows from `offset` on, or from the first byte after it that was kept.
+    /// Creates a follower that starts at `offset`, or at the next byte that still exists.
     pub(crate) fn new(stream: PathBuf, offset: u64) -> Self {
         Self { stream, offset, segment: None }
     }
 
-    /// The offset after what was read.
+    /// Returns the offset just past the last byte read.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Where the segment begins that is kept for this follower.
+    /// Returns the start offset of the segment that this follower has locked.
     pub(crate) fn segment(&self) -> Option<u64> {
         self.segment.as_ref().map(|(begin, _)| *begin)
     }
 
-    /// The next bytes, at most `max`; `None`: nothing yet.
+    /// Reads up to `max` bytes. Returns `None` if no data is available yet.
     pub(crate) fn next(&mut self, max: usize) -> io::Result<Option<Chunk>> {
         loop {
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
             let Some(next) = self.following()? else { return Ok(None) };
-            // Nothing is added to a segment once there is a later one, but something may have been just before.
+            // A segment stops growing once a later one exists, but it may have grown since our last read.
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
-            // Locked before the last one is let go: the writer drops segments in their order.
+            // Lock the next segment before releasing the current one, because the writer drops segments in order.
             if let Some(file) = locked(&path_of(&self.stream, next))? {
                 self.offset = self.offset.max(next);
                 self.segment = Some((next, file));
@@ -83,12 +81,12 @@ impl Follower {
         Ok(Some(Chunk { offset, data }))
     }
 
-    /// Where the segment to read next begins.
+    /// Returns the start offset of the segment to read next.
     fn following(&self) -> io::Result<Option<u64>> {
         let segments = segments(&self.stream)?;
         Ok(match &self.segment {
             Some((current, file)) if file.metadata()?.nlink() > 0 => segments.into_iter().find(|begin| begin > current),
-            // An empty one is replaced where the disk is full.
+            // An empty segment may have been replaced because the disk was full.
             Some(_) | None => {
                 let after = segments.partition_point(|begin| *begin <= self.offset);
                 segments.get(after.saturating_sub(1)).copied()
@@ -97,7 +95,7 @@ impl Follower {
     }
 }
 
-/// The segment, locked against being dropped; `None`: it was dropped before.
+/// Opens a segment and locks it against being dropped. Returns `None` if it was already dropped.
 fn locked(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -109,7 +107,7 @@ fn locked(path: &Path) -> io::Result<Option<LockedFile>> {
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
-/// The segment, if no reader follows it; none can begin to before the lock is released.
+/// Locks a segment exclusively, so that no reader can start following it. Returns `None` if one already is.
 pub(super) fn unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -126,7 +124,7 @@ mod tests {
     use super::super::spool::Writer;
     use super::*;
 
-    /// Reads all that is there now.
+    /// Reads all the data that is currently available.
     fn follow(follower: &mut Follower) -> Vec<u8> {
         let mut all = Vec::new();
         while let Some(chunk) = follower.next(7).unwrap() {
@@ -176,7 +174,7 @@ mod tests {
         let mut follower = Follower::new(stream, 0);
         follower.next(1).unwrap().unwrap();
         fill(&mut writer, &mut 1);
-        // As a child has it between `fork` and `exec`.
+        // Duplicate the descriptor, as a child process does between `fork` and `exec`.
         let _copy = follower.segment.as_ref().unwrap().1.try_clone().unwrap();
         drop(follower);
         assert!(writer.room() > 0);

@@ -1,12 +1,11 @@
-//! The end of starting: what says, for good, that a lease gets no job any more.
+//! Closes a lease permanently, so that no further job can start under it.
 //!
-//! A job is taken on and forbidden under the lease's lock, so that one of the two is first. The files for
-//! both are there from the start, since the job may use up the space for new ones.
+//! Claiming a job and closing the lease both happen under the lease's lock, so one of them clearly comes first. The
+//! files for both are created in advance, since the job may fill the disk.
 //!
-//! Invariants
-//! * After `stop` is there, a job is either on record or will never start.
+//! # Invariants
 //!
-//! Never here: ending what was started.
+//! * Once the `stop` file exists, each job either has a record or will never start.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -19,18 +18,21 @@ use rustix::io::Errno;
 use crate::host::LeasePaths;
 use crate::os::mounts;
 
-/// Says that nothing is to be started for this lease any more. Afterwards a job of it is on record, or never starts. False:
-/// another process has locked the folder. It may be a supervisor that takes a job on, and it may keep the lock for ever.
+/// Prevents anything new from starting under this lease. Afterwards, each of its jobs either has a record or never
+/// starts.
+///
+/// Returns `false` if another process holds the directory's lock. That may be a supervisor claiming a job, and it may
+/// hold the lock indefinitely.
 pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
-    // The job put a mount over its folder: what is there is not the lease's, and must stay as it is. That job is on
-    // record, and none begins behind a mount.
+    // If the job mounted something over the lease's directory, leave the mounted files alone. That job has a record,
+    // and no new one can start behind the mount.
     if !mounts::is_open_folder(&lease.folder()) && mounts::read()?.iter().any(|mount| mount.point == lease.folder()) {
         return Ok(true);
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = match rustix::fs::open(lease.folder(), flags, Mode::empty()) {
         Ok(folder) => File::from(folder),
-        // Gone, or something else under its name: no supervisor ever begins there.
+        // The directory is gone or was replaced, so no supervisor can start there.
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ACCESS) => return Ok(true),
         Err(error) => return Err(error.into()),
     };
@@ -39,13 +41,13 @@ pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
         locked => locked?,
     }
     let folder = LockedFile(folder);
-    // Made beforehand, since the job may have used up the space for a new one.
+    // Rename a file created in advance, since the job may have filled the disk.
     if rustix::fs::renameat(&*folder, "stop.ready", &*folder, "stop").is_ok() {
         return Ok(true);
     }
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match rustix::fs::openat(&*folder, "stop", flags, Mode::RUSR | Mode::WUSR) {
-        // The job closed its folder or made it immutable. Without a right to write there, no job is taken on there either.
+        // The job made the directory read-only or immutable, which also prevents any job from being claimed there.
         Ok(_) | Err(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Ok(true),
         Err(error) => Err(error.into()),
     }
@@ -56,7 +58,8 @@ pub(crate) fn is_forbidden(lease: &LeasePaths) -> bool {
     lease.folder().join("stop").exists()
 }
 
-/// The folder, locked until this is dropped. For supervisors, which the agent ends if they wait for too long.
+/// Locks a lease's directory until the returned file is dropped. This blocks without a timeout, so it is only for
+/// supervisors, which the agent kills if they wait too long.
 pub(super) fn lock(folder: &Path) -> io::Result<File> {
     let folder = File::open(folder)?;
     rustix::fs::flock(&folder, FlockOperation::LockExclusive)?;

@@ -1,14 +1,13 @@
-//! From the stream of input to the job: into its pipe, or typed at its terminal.
+//! Feeds the input stream to the job, through its pipe or its terminal.
 //!
 //! ```text
-//!   in.N ──the pages themselves──> pipe        as many as it has room for; woken once the job has read some
-//!        ──written────────────────> terminal, and a pipe where the filesystem cannot pass pages on
+//!   in.N ──splice──> pipe        as much as fits; woken once the job has read some
+//!        ──write───> terminal, or a pipe if the filesystem does not support splice
 //! ```
 //!
-//! Invariants
-//! * The job finds the end of its input only after everything before it.
+//! # Invariants
 //!
-//! Never here: when to look.
+//! * The job only sees the end of its input after all the data before it.
 
 use std::fs::File;
 use std::io;
@@ -23,32 +22,32 @@ use super::streams::{END, INPUT, READ};
 use crate::os::record;
 
 mod limits {
-    /// Bytes that are written at once where pages cannot be passed on. A pipe has room for a whole page or for nothing.
+    /// The number of bytes per write when `splice` is unavailable. A pipe has room for either a whole page or nothing.
     pub(super) const PIECE: usize = 4 << 10;
-    /// What the pipe of a job holds that is given more than an ordinary pipe takes: so much the less often do the two sides
-    /// wait for each other. Unprivileged users have 64 MiB for all their pipes.
+    /// The enlarged pipe size for a job whose input fills a default pipe, so that each side waits for the other less
+    /// often. An unprivileged user has 64 MiB for all its pipes.
     pub(super) const PIPE: usize = 256 << 10;
 }
 
-/// What Ctrl-D types: the end of input, to a program that reads lines from a terminal.
+/// The Ctrl-D character, which signals the end of input to a program that reads lines from a terminal.
 const END_OF_TRANSMISSION: u8 = 4;
 
-/// What the job is given.
+/// The state of a job's standard input.
 pub(super) struct Input {
     folder: PathBuf,
     pipe: Option<pipe::Sender>,
-    /// Whether that is a terminal, which stays open: the end of input is typed there, once.
+    /// Set if the input is a terminal. A terminal stays open, so the end of input is sent as a single Ctrl-D.
     typing: Option<TypedEnd>,
     stream: Consumer,
-    /// How many of the next bytes are known to be there.
+    /// The number of bytes known to be ready in the stream.
     known: u64,
-    /// Whether the pipe was made larger, or was to be.
+    /// Whether we have already tried to enlarge the pipe.
     is_large: bool,
-    /// The pipe again once its end for writing is closed: what the job leaves in it is counted.
+    /// A read handle to the pipe, opened when the write end closes, for counting the bytes that the job leaves unread.
     rest: Option<File>,
-    /// How much the job had read when it closed its input.
+    /// The number of bytes that the job had read when it closed its input.
     read: Option<u64>,
-    /// Whether it is on record that it has read something.
+    /// Whether we have recorded that the job read some input.
     read_noted: bool,
 }
 
@@ -74,22 +73,22 @@ impl Input {
         }
     }
 
-    /// Types input at the job's terminal.
+    /// Starts sending input to the job's terminal.
     pub(super) fn begin_typing(&mut self, terminal: pipe::Sender) {
         (self.pipe, self.typing) = (Some(terminal), Some(TypedEnd::ToCome));
     }
 
-    /// Gives input to the job through this pipe.
+    /// Starts sending input to the job through this pipe.
     pub(super) fn begin(&mut self, pipe: pipe::Sender) {
         self.pipe = Some(pipe);
     }
 
-    /// Whether the job may be given more.
+    /// Returns `true` if more input can be sent to the job.
     pub(super) fn is_open(&self) -> bool {
         self.pipe.is_some()
     }
 
-    /// Whether it goes to a terminal.
+    /// Returns `true` if the input goes to a terminal.
     pub(super) fn is_typed(&self) -> bool {
         self.typing.is_some()
     }
@@ -98,11 +97,11 @@ impl Input {
         self.pipe.is_some() && (self.known > 0 || self.typing == Some(TypedEnd::Due))
     }
 
-    /// How many bytes the job has read.
+    /// Returns the number of bytes that the job has read.
     pub(super) fn read(&self) -> u64 {
         let given = self.stream.offset();
         if self.typing.is_some() {
-            // What was typed is gone from here, whether or not it was read.
+            // We cannot tell how much of a terminal's input was read, so count all of it.
             return given;
         }
         let left = match (&self.pipe, &self.rest) {
@@ -113,16 +112,16 @@ impl Input {
         self.read.unwrap_or_else(|| given.saturating_sub(left.unwrap_or(0)))
     }
 
-    /// Looks for more, and for the end.
+    /// Checks the stream for new data and for the end of input.
     pub(super) fn look(&mut self) {
         if !self.read_noted && self.read() > 0 {
-            // Where it cannot be written, the caller goes on waiting, and the job has what it was given.
+            // If this cannot be written, the client keeps waiting, but the job still gets its input.
             self.read_noted = record::private(&self.folder.join(READ)).is_ok();
         }
         if self.pipe.is_none() || self.has_pending() {
             return;
         }
-        // The end is looked for first: it is written after everything else.
+        // Check for the end marker first, because it is written after all the data.
         let ended = self.folder.join(END).exists();
         match self.stream.available() {
             Ok(0) if ended => self.end(),
@@ -131,7 +130,7 @@ impl Input {
         }
     }
 
-    /// Gives the job as much as it has room for, once it has any.
+    /// Waits until the job can accept input, then sends as much as fits.
     pub(super) async fn step(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.writable().await;
@@ -142,18 +141,18 @@ impl Input {
                     return self.look();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !self.is_large => {
-                    // Where it stays as it is, it is only slower.
+                    // A pipe that cannot be enlarged is only slower.
                     let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
                     self.is_large = true;
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        // By a write the runtime learns that there is no room, too.
+        // Fall back to a write, which also tells the runtime when the pipe is full.
         let ends = self.known == 0;
         let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::PIECE) };
         let Some(piece) = piece.ok().filter(|piece| !piece.is_empty()) else {
-            // It cannot be read now, and is looked for again.
+            // The stream cannot be read right now, so check it again later.
             self.known = 0;
             return;
         };
@@ -169,7 +168,7 @@ impl Input {
         }
     }
 
-    /// The job finds its input's end once it has read what is in the pipe.
+    /// Ends the input. The job sees EOF once it has read what is in the pipe.
     fn end(&mut self) {
         if let Some(end) = &mut self.typing {
             if *end == TypedEnd::ToCome {
@@ -184,7 +183,7 @@ impl Input {
         }
     }
 
-    /// The job does not read any more.
+    /// Closes the input because the job has stopped reading.
     pub(super) fn close(&mut self) {
         self.read = Some(self.read());
         (self.pipe, self.rest) = (None, None);

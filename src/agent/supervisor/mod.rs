@@ -1,32 +1,35 @@
-//! Executions of a lease: started under a supervisor of their own, watched and spoken to through the lease's folder.
+//! Runs each of a lease's executions under its own supervisor process, and communicates with it through the lease's
+//! directory.
 //!
-//! The supervisor is an executable of its own (see `sandbox::Launcher`). Once it has taken a job on, it and the agent share
-//! nothing but files, so either may die or be replaced without the other noticing: output and exit status are in the folder,
-//! input and signals come through it.
+//! The supervisor is a separate executable (see `sandbox::Launcher`). Once it has claimed a job, it shares only files
+//! with the agent, so either can die or be replaced without affecting the other. Output, exit status, input and signals
+//! all pass through the directory.
 //!
 //! ```text
 //! leases/<epoch>/  spec.json   what to run; written by the agent before it starts the supervisor
-//!                  lease.json  who supervises it; written by the supervisor before it starts the job
-//!                  exit.json   how it ended
-//!                  stop        the lease is at its end: nothing is started any more
-//!                  over        the supervisor ended, with no process of its job left
-//!                  *.slot, *.ready   space of records to come: a job that fills the disk cannot prevent them
-//!                  *.spare     the same for its last words
-//!                  control     a fifo: a byte is a signal's number, 0 for "look again", or "close this output"
-//!                  in.read     the job has read some of its input; in.end: there will be no more
-//!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's own
-//!                  detached.json   the lease's secret, where the agent renews and returns it
-//!                  rooms.json, namespaces      what further executions share with the first
+//!                  lease.json  the supervisor's record; written by the supervisor before it starts the job
+//!                  exit.json   how the job ended
+//!                  stop        the lease has ended, and nothing more may start
+//!                  over        the supervisor exited with none of its job's processes left
+//!                  *.slot, *.ready   space reserved for later records, in case the job fills the disk
+//!                  *.spare     space reserved for the job's final output
+//!                  control     a FIFO; each byte is a signal number, 0 for "check again", or "close this output"
+//!                  in.read     the job has read some of its input; in.end: no more input will come
+//!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's directories
+//!                  detached.json   the lease's secret, if the agent renews and returns the lease
+//!                  rooms.json, namespaces      what later executions share with the first
 //! ```
-//! These are the records of the lease's own command. Those of an execution with an id are in a folder of its own (see
-//! `executions`), while `stop` and the job's folders are there once. `stop` and `lease.json` are written under the lock of the
-//! lease's folder.
 //!
-//! Invariants
-//! * An execution is started once, however often it is asked for.
-//! * After `stop` was written, an execution of the lease is either on record or will never start.
+//! These are the records of the lease's main command. An execution with an ID has its own directory of records (see
+//! `executions`), but `stop` and the job's directories are shared. `stop` and `lease.json` are written while holding
+//! the lock on the lease's directory.
 //!
-//! Never here: whether the caller holds the lease.
+//! Callers must check that the client holds the lease.
+//!
+//! # Invariants
+//!
+//! * An execution is started once, however often it is requested.
+//! * Once `stop` has been written, each of the lease's executions either has a record or will never start.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -87,150 +90,153 @@ pub use terminal::{TerminalSize, resize_terminal};
 mod limits {
     use std::time::Duration;
 
-    /// Output is dropped in so many pieces: few enough files, and little more on disk than the limit.
+    /// The number of segments that each output stream is split into. This keeps the file count low while exceeding the
+    /// size limit only slightly.
     pub(super) const OUTPUT_SEGMENTS: u64 = 8;
-    /// Input that the job has not read yet; past it the writer must wait.
+    /// The maximum amount of input that the job has not read yet. Beyond this, the writer must wait.
     pub(super) const INPUT_BEHIND: u64 = 16 << 20;
-    /// A supervisor that has not taken the job on by then will not.
+    /// The time allowed for a supervisor to claim its job.
     pub(super) const START: Duration = Duration::from_secs(10);
-    /// So long a stream's lock is waited for, which others than a job in its own folder have for a moment.
+    /// The timeout for locking a stream. Such locks are held only briefly, unless a job takes one in its own directory.
     pub(super) const LOCKED: Duration = Duration::from_secs(5);
-    /// How often files are looked at by those who wait for them: first, and at most.
+    /// The shortest interval for polling an execution's files.
     pub(super) const LOOK_FIRST: Duration = Duration::from_millis(1);
     pub(super) const LOOK_LAST: Duration = Duration::from_millis(25);
 }
 
-/// What to run.
+/// The specification of a command to run under a lease.
 #[derive(Debug, Clone, Default)]
 pub struct JobSpec {
-    /// The job's id.
+    /// The job's ID.
     pub job: String,
     /// The command and its arguments, run without a shell.
     pub command: Vec<String>,
-    /// What the agent's helper does in place of running a command; the words are then written by `transfer::to_text`.
+    /// A built-in helper task to run instead of a command. If set, the arguments are encoded by `transfer::to_text`.
     pub helper: Option<HelperWork>,
-    /// Where it begins, from the working folder on.
+    /// The directory in which the command starts, relative to the job's working directory.
     pub folder: String,
-    /// Environment beside what every job has; what the agent alone sets is passed over in it.
+    /// Additional environment variables. Variables that are reserved for the agent are ignored.
     pub env: BTreeMap<String, String>,
-    /// Whether input will be written; else it is empty.
+    /// Whether the client will write input. Otherwise, standard input is empty.
     pub input: bool,
-    /// Whether standard error goes where standard output goes.
+    /// Whether to redirect standard error to standard output.
     pub merge_output: bool,
-    /// The size of the terminal that the command runs at, in place of pipes.
+    /// The size of the terminal to run the command on, or `None` to use pipes.
     pub terminal: Option<TerminalSize>,
-    /// A digest of the request, by which an execution with an id knows the same one.
+    /// A digest of the request, used to recognize a retry of an execution with an ID.
     pub digest: String,
-    /// The pool's further folders, as the pool names them.
+    /// The pool's extra directories, as configured in the pool.
     pub folders: Vec<String>,
-    /// Whose caches the lease gets; empty for none.
+    /// The name of the cache to give the lease, or an empty string for none.
     pub cache: String,
-    /// It begins with empty ones.
+    /// Whether to start with an empty cache.
     pub no_cache: bool,
-    /// The fresh root that the lease gets, unless it has begun without.
+    /// The fresh root to give the lease, unless it has already started without one.
     pub root: Option<RootSpec>,
-    /// SHA-256 of the lease's secret.
+    /// The SHA-256 hash of the lease's secret.
     pub secret_sha256: Vec<u8>,
-    /// For a visitor's command: what its processes have in the variable `REMUDA_VISIT`.
+    /// The value of `REMUDA_VISIT` for a visitor's command, which identifies its processes.
     pub visit: Option<String>,
 }
 
-/// The variable by which the processes of a visit are known.
+/// The environment variable that identifies the processes of a visit.
 pub(crate) const VISIT_MARK: &str = "REMUDA_VISIT";
 
-/// What came of starting a job.
+/// The result of a successful request to start a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartOutcome {
     /// The job was started.
     New,
-    /// This lease has an execution already.
+    /// The execution had already been started.
     Existing,
 }
 
-/// Why a job was not started.
+/// The reason that a job could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The lease is at its end; nothing is started for it any more.
+    /// The lease has ended, so nothing more can start under it.
     #[error("the lease has ended")]
     Stopped,
-    /// The system says no.
+    /// An operating system call failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// How a lease's execution stands.
+/// The state of one of a lease's executions.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ExecutionState {
-    /// Nothing was started.
+    /// The execution has not been started.
     None,
-    /// It runs.
+    /// The execution is running.
     Running {
-        /// Since when.
+        /// The time at which the execution started.
         since: SystemTime,
     },
-    /// It ended, and how is on record.
+    /// The execution has ended, and its exit status was recorded.
     Ended(Exit),
-    /// It was started, and its end will never be known.
+    /// The execution was started, but its exit status will never be known.
     Lost {
-        /// How that is known.
+        /// The reason that the exit status was lost.
         why: String,
     },
 }
 
-/// How a job ended.
+/// The exit status and statistics of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// Its status; 126 or 127 when it could not be started.
+    /// The exit code, which is 126 or 127 if the command could not be started.
     pub code: i32,
-    /// The signal that ended it; zero for none.
+    /// The signal that killed the command, or zero if it exited normally.
     pub signal: i32,
-    /// Why it could not be started, beginning with NOT_FOUND or NOT_EXECUTABLE where it is one of these; else empty.
+    /// The reason that the command could not be started, or an empty string if it was. It starts with `NOT_FOUND` or
+    /// `NOT_EXECUTABLE` where one of those applies.
     pub failure: String,
-    /// How long it ran.
+    /// How long the command ran.
     pub took: Duration,
-    /// Bytes of standard output in all.
+    /// The total number of bytes written to standard output.
     pub stdout_bytes: u64,
-    /// Bytes of standard error in all.
+    /// The total number of bytes written to standard error.
     pub stderr_bytes: u64,
-    /// Bytes of standard input that it read, where its supervisor says so.
+    /// The number of bytes read from standard input, if the supervisor reports it.
     #[serde(default)]
     pub stdin_bytes: Option<u64>,
 }
 
-/// `lease.json`.
+/// The record of which supervisor claimed an execution, stored as `lease.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SupervisorRecord {
     pub(crate) worker: String,
     pub(crate) epoch: u64,
-    /// The execution's id; none for the lease's own command.
+    /// The execution ID, or `None` for the lease's main command.
     #[serde(default)]
     pub(crate) execution: Option<String>,
     pub(crate) job: String,
     pub(crate) boot_id: String,
     pub(crate) supervisor: Id,
-    /// The first process of the job's namespaces, where it has some and was started.
+    /// The init process of the job's namespaces, once it has started. `None` if the job has no namespaces.
     #[serde(default)]
     pub(crate) init: Option<Id>,
-    /// The job's first process, once it was started.
+    /// The job's main process, once it has started.
     pub(crate) main: Option<Id>,
-    /// Who started the supervisor; its orphans go there.
+    /// The process that started the supervisor and would adopt its orphans.
     #[serde(default)]
     pub(crate) parent: Option<Id>,
-    /// When, in milliseconds since 1970.
+    /// The time at which the job was claimed, in milliseconds since the Unix epoch.
     pub(crate) since_unix_ms: u64,
-    /// Whether it is in a group of its own.
+    /// Whether the job has its own cgroup.
     pub(crate) grouped: bool,
-    /// The job's user, where it is not the agent's.
+    /// The job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) uid: Option<u32>,
-    /// Whether this supervisor closes output streams on request, and says that input was read; one of an older
-    /// release does neither.
+    /// Whether the supervisor closes output streams on request and reports that input was read. Supervisors from older
+    /// releases do neither.
     #[serde(default)]
     pub(crate) minds_ends: bool,
 }
 
-/// Starts an execution with these further folders, and the lease's first in this root. Returns once its supervisor has taken it on;
-/// to be repeated after any failure or crash.
+/// Starts an execution with these extra directories. `root` is used if this is the lease's first execution.
+///
+/// Returns once a supervisor has claimed the execution. Safe to retry after a failure or crash.
 pub(crate) async fn start(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -241,7 +247,7 @@ pub(crate) async fn start(
     start_contained(lease, job, folders, containment).await
 }
 
-/// Writes the spec, and starts a supervisor that takes it on.
+/// Writes the execution's spec and starts a supervisor to claim it.
 async fn start_contained(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -250,7 +256,7 @@ async fn start_contained(
 ) -> Result<StartOutcome, StartError> {
     let folder = lease.records();
     if lease.execution_id().is_some() {
-        // Without namespaces the job sees the lease's folder, and need not know which executions there are.
+        // Keep the directory private, because a job without namespaces can see the lease's directory.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     }
     make_fifo(&folder.join("control"))?;
@@ -260,7 +266,7 @@ async fn start_contained(
         reserve_name(&made, &words)?;
     }
     failpoint::hit("agent.start.after_folder");
-    // That there was to be a job is among the worker's facts, which survive a power cut.
+    // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
     record::write_unsynced(&folder.join("spec.json"), &spec::of(lease, job, folders, containment)?)?;
 
     let task = HelperTask::Supervise { folder: folder.clone(), lease: lease.folder() };
@@ -270,7 +276,7 @@ async fn start_contained(
     command.stdin(Stdio::null()).stdout(theirs).stderr(log);
     let mut supervisor = orphans::spawn(|| command.spawn(), |child| child.id())?;
     failpoint::hit("agent.start.after_spawn");
-    // It has this process's copy of their end.
+    // Drop the command to close our copy of the pipe's write end.
     drop(command);
 
     let (mut told, mut is_told) = (pipe::Receiver::from_owned_fd(told.into())?, false);
@@ -278,7 +284,7 @@ async fn start_contained(
     loop {
         let ended = supervisor.try_wait()?;
         match settled(lease)? {
-            // The one that took it on need not be ours: an earlier attempt's may have been faster.
+            // The job may have been claimed by a supervisor from an earlier attempt rather than by ours.
             Some(Ok(_)) => return Ok(StartOutcome::New),
             Some(stopped) => return stopped,
             None => {}
@@ -291,7 +297,7 @@ async fn start_contained(
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the supervisor did not start in time").into());
         }
         if is_told {
-            // It has ended, or is about to.
+            // The supervisor has exited or is about to.
             tokio::time::sleep(limits::LOOK_FIRST).await;
         } else {
             is_told = tokio::time::timeout(limits::LOOK_LAST, end_of(&mut told)).await.is_ok();
@@ -299,14 +305,14 @@ async fn start_contained(
     }
 }
 
-/// Waits for the end of a pipe through which nothing else is said.
+/// Waits until the other end of a pipe is closed, discarding any data.
 async fn end_of(pipe: &mut pipe::Receiver) {
     let mut bytes = [0; 256];
     while matches!(pipe.read(&mut bytes).await, Ok(1..)) {}
 }
 
-/// Makes a name that is all that a record consists of. It is another one of a file that is there: files are made and removed for
-/// each job, and take their time.
+/// Reserves a marker file, whose existence is all that matters. It is made as a hard link to the file `of`, because
+/// creating and deleting a new file for every job is slower.
 fn reserve_name(name: &Path, of: &Path) -> io::Result<()> {
     match fs::hard_link(of, name) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => record::private(name).map(drop),
@@ -314,7 +320,8 @@ fn reserve_name(name: &Path, of: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether starting is settled: the lease was stopped, or a supervisor has taken the execution on.
+/// Returns the result of starting an execution if it is already decided, because a supervisor has claimed it or the
+/// lease was stopped.
 pub(crate) fn settled(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
@@ -330,11 +337,11 @@ fn make_fifo(path: &Path) -> io::Result<()> {
     }
 }
 
-/// How a lease's execution stands.
+/// Returns the state of one of a lease's executions.
 pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let folder = lease.records();
     let boot = process::boot_id()?;
-    // Synced, it has its content in its slot at least.
+    // The exit record is synced, so after a power cut it is at least in its slot.
     let left = || record::read_slot(&folder.join("exit.json"));
     let rebooted = || {
         Ok(left()?
@@ -343,7 +350,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     if let Some(exit) = exit(&folder)? {
         return Ok(ExecutionState::Ended(exit));
     }
-    // Records come whole. Only of one that was not synced does a power cut leave a part, or nothing.
+    // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
     let is_part = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
     let record = match supervisor_record(lease) {
         Err(error) if is_part(&error) => return rebooted(),
@@ -365,7 +372,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
             since: SystemTime::UNIX_EPOCH + Duration::from_millis(record.since_unix_ms),
         });
     }
-    // It may have ended between the two looks; then its record is there now.
+    // The job may have ended between the two checks, in which case its exit record now exists.
     Ok(match exit(&folder)? {
         Some(exit) => ExecutionState::Ended(exit),
         None => ExecutionState::Lost {
@@ -378,7 +385,7 @@ fn exit(folder: &Path) -> io::Result<Option<Exit>> {
     record::read(&folder.join("exit.json"))
 }
 
-/// Starts a lease's job in a containment of the test's choice.
+/// Starts a lease's job with a containment chosen by the test.
 #[cfg(test)]
 pub(crate) async fn start_contained_in_a_test(
     lease: &LeasePaths,
@@ -389,12 +396,12 @@ pub(crate) async fn start_contained_in_a_test(
     start_contained(lease, job, Vec::new(), containment).await
 }
 
-/// Who supervises an execution, if it was taken on.
+/// Reads the record of an execution's supervisor. Returns `None` if no supervisor has claimed it.
 pub(crate) fn supervisor_record(lease: &LeasePaths) -> io::Result<Option<SupervisorRecord>> {
     record::read(&lease.records().join("lease.json"))
 }
 
-/// Sends a signal to the job's process group. False: it has ended, or was never started.
+/// Sends a signal to the job's process group. Returns `false` if the job has ended or was never started.
 pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
     match u8::try_from(signal) {
         Ok(number) if is_signal(signal) => poke(lease, number),
@@ -404,12 +411,12 @@ pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
     }
 }
 
-/// Whether a job can be sent this signal.
+/// Returns `true` if this signal number can be sent to a job.
 pub fn is_signal(signal: i32) -> bool {
     u8::try_from(signal).is_ok_and(|number| signals::known_signal(number).is_some())
 }
 
-/// Writes a byte to the supervisor's fifo. False: no supervisor reads it.
+/// Writes a byte to the supervisor's control FIFO. Returns `false` if no supervisor is reading it.
 fn poke(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let fifo = OpenOptions::new().write(true).custom_flags(flags).open(lease.records().join("control"));

@@ -1,9 +1,9 @@
-//! From the job's pipes into its streams: output in bounded files. The other way is that of `input`.
+//! Copies a job's output from its pipes into size-limited streams on disk. The `input` module handles the other
+//! direction.
 //!
-//! Invariants
-//! * What a reader still needs is not dropped: the job waits, as it would for a full pipe.
+//! # Invariants
 //!
-//! Never here: when to look.
+//! * Output that a reader still needs is never dropped. The job blocks instead, as it would on a full pipe.
 
 use std::io;
 use std::path::Path;
@@ -15,14 +15,14 @@ use super::spool;
 mod limits {
     use std::time::Duration;
 
-    /// Read from a pipe and moved to a stream at once.
+    /// The maximum number of bytes moved from a pipe to a stream at once.
     pub(super) const CHUNK: usize = 64 << 10;
-    /// A job at the limit of its output waits so long for a reader that may come (back): it was just started, or the
-    /// agent is being restarted.
+    /// How long a job at its output limit waits for a reader to connect. The job may have just started, or the agent
+    /// may be restarting.
     pub(super) const READER: Duration = Duration::from_secs(10);
 }
 
-/// From a pipe of the job's to a stream.
+/// Copies data from one of the job's output pipes to a stream.
 pub(super) struct Pump {
     pub(super) pipe: Option<pipe::Receiver>,
     pub(super) spool: spool::Writer,
@@ -35,7 +35,7 @@ impl Pump {
         Ok(Self { pipe: None, spool })
     }
 
-    /// How many bytes can be moved now; none while a reader is behind.
+    /// Returns the number of bytes that can be moved now, which is zero while a reader is behind.
     pub(super) fn room(&mut self) -> usize {
         if self.pipe.is_none() {
             return 0;
@@ -43,7 +43,7 @@ impl Pump {
         usize::try_from(self.spool.room()).unwrap_or(usize::MAX).min(limits::CHUNK)
     }
 
-    /// Moves what is in the pipe next, at most so much.
+    /// Waits for data in the pipe and moves up to `room` bytes.
     pub(super) async fn step(&mut self, room: usize) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.readable().await;
@@ -52,17 +52,17 @@ impl Pump {
         self.moved(read, &bytes);
     }
 
-    /// Moves what is in the pipe now: at most its capacity, since others may go on writing.
+    /// Moves the data that is in the pipe now. Stops after one pipe capacity, since other processes may keep writing.
     pub(super) fn drain(&mut self) {
         let mut bytes = vec![0; limits::CHUNK];
         let mut moved = 0;
         while let Some(pipe) = &self.pipe {
-            // A terminal does not say how much it holds, which is less.
+            // A terminal does not report its capacity, but it is smaller than this default.
             let capacity = rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(limits::CHUNK);
             if moved >= capacity {
                 return;
             }
-            // Asks the kernel: the runtime may not have heard yet that there is something.
+            // Read directly, because the runtime may not have seen the readiness event yet.
             let read = rustix::io::read(pipe, &mut bytes).map_err(io::Error::from);
             match self.moved(read, &bytes) {
                 0 => return,
@@ -71,7 +71,8 @@ impl Pump {
         }
     }
 
-    /// Takes over what was read; zero when that was nothing. The pipe is closed at its end.
+    /// Appends the result of a read to the stream and returns its length, which may be zero. Closes the pipe at EOF or
+    /// on an error.
     fn moved(&mut self, read: io::Result<usize>, bytes: &[u8]) -> usize {
         match read {
             Ok(count @ 1..) => {

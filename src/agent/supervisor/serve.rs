@@ -1,15 +1,15 @@
-//! The supervisor: one process per job, between the job and its folder.
+//! The supervisor process, which connects one job to its directory of records and streams.
 //!
-//! It outlives the agent and needs nothing of it. It begins a session, enters the lease's group, becomes reaper of every
-//! orphan below it, says so in `lease.json`, starts the job, and then moves bytes and signals until the job ended and nothing
-//! that it started is left. Daemons of the job therefore stay below it, where they are found when the lease ends.
+//! The supervisor outlives the agent and does not depend on it. It starts a session, enters the lease's cgroup, becomes
+//! a subreaper, writes `lease.json` and starts the job. It then forwards data and signals until the job and everything
+//! that it started have exited. The job's daemons therefore remain its descendants, where they are found when the lease
+//! ends.
 //!
-//! Invariants
-//! * `exit.json` is written once, when everything that the job's first process wrote is in the streams. Its space is there
-//!   before the job is, and the supervisor does not end without it.
-//! * It does not start a job whose lease was stopped before.
+//! # Invariants
 //!
-//! Never here: deciding when a job ends; killing anything unasked.
+//! * `exit.json` is written once, after all output of the job's main process is in the streams. Its space is reserved
+//!   before the job starts, and the supervisor does not exit without writing it.
+//! * A job whose lease has already been stopped is never started.
 
 use std::fs::File;
 use std::io;
@@ -37,11 +37,11 @@ use crate::{failpoint, sandbox};
 mod limits {
     use std::time::Duration;
 
-    /// Input is looked for this often even without a notice: the agent may die before it does.
+    /// The interval for checking for input without a notification, since the agent may die before it sends one.
     pub(super) const INPUT_LOOK: Duration = Duration::from_secs(1);
 }
 
-/// Runs the supervisor of the job whose records are in `folder`, for the lease with that other one.
+/// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
 pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
     let ended = claim(folder, lease).and_then(|begun| match begun {
         Some(ClaimedJob { spec, record, control, slots }) => {
@@ -54,7 +54,7 @@ pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
     });
     match ended {
         Ok(true) => {
-            // Only now is no process left below.
+            // Only at this point is no descendant left.
             finished::record_end(folder);
             ExitCode::SUCCESS
         }
@@ -69,19 +69,19 @@ pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
 struct Supervisor {
     folder: PathBuf,
     begun: Instant,
-    /// The job's first process, if it is a child of this one and lives.
+    /// The job's main process, while it is a live child of this process.
     main: Option<rustix::process::Pid>,
-    /// The first process of the job's namespaces, if it has some; the job is its child then.
+    /// The init process of the job's namespaces, if it has any. The job is then init's child.
     init: Option<NamespaceInit>,
-    /// That child, as it is known out here.
+    /// The job's main process inside the namespaces, with its pid as seen from here.
     inner: Option<process::Id>,
-    /// Whether nothing of the job is left in its namespaces. Their first process then stays for others that are there.
+    /// Whether none of the job's processes is left in its namespaces. Init may keep running for other executions.
     childless: bool,
     out: Pump,
     err: Pump,
     input: Input,
     slot: Slot,
-    /// How the job ended, until that is on record.
+    /// The job's exit status, until it has been written to disk.
     unrecorded: Option<Exit>,
     exited: bool,
 }
@@ -122,7 +122,7 @@ impl Supervisor {
             Ok((started, ours)) => {
                 this.take_ends(ours, spec.terminal.is_some())?;
                 this.started(started, &mut record)?;
-                // Without it the job is still found as this process's child, which it must stay.
+                // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
                     say(&format!("lease.json does not name the job's process: {error}"));
                 }
@@ -136,11 +136,11 @@ impl Supervisor {
         Ok(this)
     }
 
-    /// Takes over this process's ends of the job's pipes, or of its terminal.
+    /// Takes ownership of the supervisor's ends of the job's pipes or terminal.
     fn take_ends(&mut self, ours: JobPipes, is_terminal: bool) -> io::Result<()> {
         self.err.pipe = Some(pipe::Receiver::from_owned_fd(ours.stderr)?);
         if is_terminal {
-            // No pipe, but read and written like one.
+            // A terminal is not a pipe, but can be read and written like one.
             self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(ours.stdout)?);
             if let Some(terminal) = ours.stdin {
                 self.input.begin_typing(pipe::Sender::from_owned_fd_unchecked(terminal)?);
@@ -170,17 +170,17 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Moves what there is to move until the job and all its descendants have ended.
+    /// Forwards input, output and signals until the job and all its descendants have exited.
     async fn run(mut self, control: File) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
         let mut signals = Signals::listen()?;
         let mut look = tokio::time::interval(limits::INPUT_LOOK);
-        // Ticks that were missed while there was nothing to wait for are not made up for.
+        // Do not catch up on ticks that were missed while the timer was not needed.
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             if self.reap()? && self.unrecorded.is_none() {
-                // What was in the background may have written something just before its end.
+                // A background process may have written something just before it exited.
                 self.out.drain();
                 self.err.drain();
                 return Ok(());
@@ -193,7 +193,7 @@ impl Supervisor {
                 () = self.err.step(err), if err > 0 => {}
                 () = self.input.step(), if self.input.has_pending() => {}
                 poked = read_byte(&mut control) => match poked {
-                    // There is input, or a reader has got on.
+                    // There is new input, or a reader has made progress.
                     0 => self.input.look(),
                     CLOSE_OUT => self.close_output(),
                     CLOSE_ERR => self.err.pipe = None,
@@ -210,7 +210,7 @@ impl Supervisor {
         }
     }
 
-    /// Collects ended children; true once the job ended and nothing of it is left.
+    /// Reaps exited children. Returns `true` once the job has ended and none of its processes is left.
     fn reap(&mut self) -> io::Result<bool> {
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
@@ -236,7 +236,7 @@ impl Supervisor {
         self.record();
     }
 
-    /// Handles a message of the first process of the job's namespaces.
+    /// Handles a message from the init process.
     fn message(&mut self, message: &InitMessage) {
         match message {
             InitMessage::Ended { code, signal } => self.ended(*code, *signal),
@@ -248,13 +248,13 @@ impl Supervisor {
         }
     }
 
-    /// The process that had the job for a child is gone. A job whose end was not reported before was killed, too.
+    /// Handles the exit of the init process. If it had not reported the job's exit, the job counts as killed.
     fn emptied(&mut self) {
         if let Some(message) = self.init.take().and_then(|init| init.last_message()) {
             self.message(&message);
         }
         if !self.exited {
-            // By the kernel, where that process was the first of its namespaces.
+            // If init was the first process of its namespaces, the kernel has already killed the job.
             if let Some(Err(error)) = self.inner.map(process::kill_tree) {
                 say(&format!("the job may go on: {error}"));
             }
@@ -286,7 +286,8 @@ impl Supervisor {
         self.unrecorded = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
     }
 
-    /// Puts the end on record; what fails is tried again, while the job's descendants go on having their reaper.
+    /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the
+    /// meantime.
     fn record(&mut self) {
         if let Some(exit) = &self.unrecorded {
             match self.slot.fill(exit, true) {
@@ -296,11 +297,11 @@ impl Supervisor {
         }
     }
 
-    /// Closes the way of standard output: who writes there gets SIGPIPE, and SIGHUP at a terminal.
+    /// Closes the job's standard output. Writers get SIGPIPE, or SIGHUP on a terminal.
     fn close_output(&mut self) {
         self.out.pipe = None;
         if self.input.is_typed() {
-            // A terminal that stays open without a reader has its command wait for ever.
+            // Close the input too, since a terminal that stays open without a reader would block the command forever.
             self.input.close();
         }
     }
@@ -324,7 +325,7 @@ impl Supervisor {
     }
 }
 
-/// The job's ends of its pipes, and this process's.
+/// Creates the job's pipes. Returns the job's ends and the supervisor's.
 fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes)> {
     let (their_input, our_input) = if input { Some(io::pipe()?) } else { None }.unzip();
     let ((our_output, their_output), (our_errors, mut their_errors)) = (io::pipe()?, io::pipe()?);
@@ -336,7 +337,7 @@ fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes
     Ok((theirs, JobPipes { stdin: our_input.map(Into::into), stdout: our_output.into(), stderr: our_errors.into() }))
 }
 
-/// The next message; waits for ever without a process that could send one.
+/// Waits for the next message from init. Never returns if there is no init process.
 async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
     let message = match init {
         Some(init) => init.next_message().await,
@@ -348,7 +349,7 @@ async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
     }
 }
 
-/// The next byte from the fifo, which never ends since it is open for writing here too.
+/// Reads the next byte from the control FIFO. It never reaches EOF, because we also hold it open for writing.
 async fn read_byte(control: &mut pipe::Receiver) -> u8 {
     let mut byte = [0; 1];
     loop {

@@ -1,12 +1,11 @@
-//! Space for a job's last words: a job that fills the disk says so, and that must still find room.
+//! Reserves disk space for a job's final output, so that a job that fills the disk can still report the error.
 //!
-//! Beside each output stream lies a file `out.spare` that is empty and has its blocks. When the disk takes no more it
-//! becomes the stream's next segment, which needs neither a block nor an inode.
+//! Each output stream has an empty, preallocated file such as `out.spare`. When the disk is full, that file becomes the
+//! stream's next segment, which needs no new block or inode.
 //!
-//! Invariants
-//! * It is used once, and only when nothing else takes what a job writes.
+//! # Invariants
 //!
-//! Never here: what is kept of a stream otherwise.
+//! * The spare file is used once, and only after a normal write has failed.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,10 +16,10 @@ use rustix::io::Errno;
 
 use crate::os::record;
 
-/// Bytes of each stream that a full disk takes: the complaints of a build's last programs.
+/// The space reserved for each stream, enough for the last error messages of a build.
 const BYTES: u64 = 16 << 10;
 
-/// Allocates the space for a stream, where the filesystem knows such a thing.
+/// Reserves the spare space for a stream, if the filesystem supports preallocation.
 pub(super) fn prepare(stream: &Path) -> io::Result<()> {
     let file = record::private(&path_of(stream))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, BYTES) {
@@ -29,13 +28,13 @@ pub(super) fn prepare(stream: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes it this segment; none if there is none any more.
+/// Renames the stream's spare file to `segment` and opens it. Returns `None` if it was already used.
 pub(super) fn take(stream: &Path, segment: &Path) -> Option<File> {
     fs::rename(path_of(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
 
-/// Gives the space back, if it was not used.
+/// Frees the spare space if it was not used.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
     match fs::remove_file(path_of(stream)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -69,7 +68,7 @@ mod tests {
         out.append(b"begin ");
         io::copy(&mut io::repeat(b'x'), &mut File::create(place.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");
-        // The rest of its last page has room.
+        // Write more than fits in the rest of the segment's last page.
         out.append(&[b'o'; 8192]);
         out.append(b"end");
         let text = |stream: &Path| {

@@ -1,13 +1,12 @@
-//! What a supervisor gets from the agent: the spec, and the folders that it finds made.
+//! Prepares what a supervisor needs from the agent: the execution's spec and the job's directories.
 //!
-//! Everything in the lease's folder is the agent's, but for the folders of the job's own in it: their user may write in
-//! them, and cannot replace them, since the folder above is the agent's. So no record can be forged by a job that has a
-//! user of its own.
+//! Everything in a lease's directory belongs to the agent, except the job's own subdirectories. The job's user can
+//! write in those but cannot replace them, since the agent owns their parent. A job with a dedicated user therefore
+//! cannot forge any record.
 //!
-//! Invariants
-//! * All that a supervisor does follows from its spec, whatever the agent that wrote it has become.
+//! # Invariants
 //!
-//! Never here: starting anything.
+//! * A supervisor's behavior depends only on its spec, whatever happens to the agent that wrote it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -32,7 +31,7 @@ use crate::sandbox::view::PRIVATE;
 use crate::sandbox::{Containment, Launcher, ProcessSpec, View, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
 
-/// Folders of a desktop user's programs: below HOME, whatever the agent's own environment says.
+/// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
 const XDG: [(&str, &str); 4] = [
     ("XDG_CACHE_HOME", ".cache"),
     ("XDG_CONFIG_HOME", ".config"),
@@ -40,73 +39,77 @@ const XDG: [(&str, &str); 4] = [
     ("XDG_STATE_HOME", ".local/state"),
 ];
 
-/// What is kept of a terminal's output: who presses Ctrl-C must not wait until what was printed before has arrived.
+/// The amount of terminal output to buffer. It is small so that pressing Ctrl-C does not mean waiting for a long
+/// backlog.
 const TERMINAL_BYTES: u64 = 1 << 20;
 
-/// The results of a detached job are output that nobody reads until later. They may be so many times as large as any other.
+/// The size limit of a detached job's results, as a multiple of the usual output limit. The results are stored as
+/// output and read later.
 const RESULTS_STREAMS: u64 = 8;
 /// Extra room for results that overshoot their limit. Without it the spool would drop the start of the stream, and all would be lost.
 const RESULTS_SLACK: u64 = 2 << 20;
 
-/// What the agent's helper does where it would have become the command.
+/// A built-in task that the agent's helper runs instead of directly executing a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HelperWork {
-    /// Becomes a command whose words are not all UTF-8.
+    /// Executes a command whose arguments are not all valid UTF-8.
     Command,
     /// Copies files.
     Copy(Task),
 }
 
-/// `spec.json`.
+/// Everything that a supervisor needs to run an execution, stored as `spec.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Spec {
     pub(super) worker: String,
     pub(super) epoch: u64,
-    /// The execution's id; none for the lease's own command.
+    /// The execution ID, or `None` for the lease's main command.
     #[serde(default)]
     pub(super) execution: Option<String>,
-    /// A digest of what was asked for, kept for an execution with an id.
+    /// A digest of the request, kept for executions with an ID.
     #[serde(default)]
     pub(super) digest: String,
     pub(super) job: String,
     pub(super) boot_id: String,
-    /// Of the lease's secret. A record of an older release has none.
+    /// The SHA-256 hash of the lease's secret. It is empty in records from older releases.
     #[serde(default)]
     pub(super) secret_sha256: Vec<u8>,
     pub(super) command: Vec<String>,
-    /// What is done with the command's words; none to run them.
+    /// The built-in task to run on `command`, or `None` to execute it directly.
     #[serde(default)]
     pub(super) helper: Option<HelperWork>,
     env: BTreeMap<String, String>,
     pub(super) input: bool,
     #[serde(default)]
     pub(super) merge_output: bool,
-    /// The size of the terminal that the command runs at, if it does.
+    /// The size of the command's terminal, if it has one.
     #[serde(default)]
     pub(super) terminal: Option<TerminalSize>,
-    /// What is kept of each output stream. A record of an older release does not say.
+    /// The number of bytes kept of each output stream. Records from older releases get the default.
     #[serde(default = "output_bytes")]
     pub(super) output_bytes: u64,
     work: PathBuf,
-    /// The pool's further folders, as they are for this worker.
+    /// The pool's extra directories, resolved for this worker.
     #[serde(default)]
     folders: Vec<PathBuf>,
-    /// The group to make and to enter; none where the host has none.
+    /// The cgroup to create and enter, or `None` if the host has no cgroups.
     pub(super) group: Option<PathBuf>,
-    /// A record of an older release has none.
+    /// The job's isolation settings. Records from older releases get the default.
     #[serde(default)]
     pub(super) containment: Containment,
 }
 
 impl Spec {
-    /// The program, as the caller named it.
+    /// Returns the program's name as the client gave it.
     pub(super) fn program(&self) -> &str {
         self.command.first().map_or("", String::as_str)
     }
 
-    /// What is to be started, for the lease with this folder; `grouped`: in the lease's group. `root`: the first process of its
-    /// fresh root.
+    /// Builds the spec of the process to start.
+    ///
+    /// `lease` is the lease's directory, `grouped` says whether to use the lease's cgroup, and `root` is the first
+    /// process of its fresh root.
     pub(super) fn process_spec(&self, lease: &Path, grouped: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
         let command = match &self.helper {
             None => self.command.clone(),
@@ -127,7 +130,7 @@ impl Spec {
     }
 }
 
-/// A command of our own, which is UTF-8.
+/// Returns the program and arguments of a helper command, which are always UTF-8.
 fn words(command: &Command) -> Vec<String> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| word.to_string_lossy().into_owned()).collect()
@@ -137,7 +140,7 @@ fn output_bytes() -> u64 {
     sandbox::OUTPUT_BYTES
 }
 
-/// What the first execution of a lease was given, and the others share.
+/// The directories and containment of a lease's first execution, which later executions share.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Rooms {
     #[serde(default)]
@@ -146,28 +149,31 @@ struct Rooms {
     containment: Containment,
 }
 
-/// The file that has it where the first execution had an id; else it is a part of `spec.json`.
+/// The file that stores the [`SharedSetup`] if the first execution had an ID. Otherwise it is read from `spec.json`.
 const ROOMS: &str = "rooms.json";
 
-/// In the lease's folder: which namespaces its executions share.
+/// The file in a lease's directory that identifies the namespaces that its executions share.
 const NAMESPACES: &str = "namespaces";
 
 fn rooms(lease: &LeasePaths) -> Option<Rooms> {
-    // One that cannot be read was cut by a power failure, and nothing is left to share.
+    // An unreadable record was truncated by a power cut, after which there is nothing left to share.
     let read = |name: &str| record::read::<Rooms>(&lease.folder().join(name)).ok().flatten();
     read(ROOMS).or_else(|| read("spec.json"))
 }
 
-/// Whether an execution of the lease was prepared before: then what is in the job's folders may be its own.
+/// Returns `true` if an execution of this lease has been prepared before, in which case the job's directories may
+/// contain its files.
 pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
     Ok(lease.folder().join(ROOMS).try_exists()? || lease.folder().join("spec.json").try_exists()?)
 }
 
-/// The containment that an execution has: that of the lease's first, or else with folders that are made now.
+/// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
+/// this is the first.
 pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
     if let Some(Rooms { mut containment, .. }) = rooms(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
-            // The environment names these paths. A record of 23df20b does not, and its namespaces cannot be entered.
+            // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
+            // cannot be joined.
             let ways = lease.ways();
             (view.home, view.short_paths) = (ways.home, ways.ends);
         }
@@ -184,14 +190,14 @@ pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<
     Ok(containment)
 }
 
-/// The spec of an execution.
+/// Builds the spec of an execution.
 pub(super) fn of(
     lease: &LeasePaths,
     job: &JobSpec,
     folders: Vec<PathBuf>,
     containment: Containment,
 ) -> io::Result<Spec> {
-    // Those that the first execution has: this one may enter its view.
+    // Use the first execution's paths, since this one may join its view.
     let ways = match (&containment.root, &containment.view) {
         (Some(_), _) => {
             let [work, home, run, tmp] = [root::WORK, root::HOME, "/run", "/tmp"].map(PathBuf::from);
@@ -229,20 +235,21 @@ pub(super) fn of(
     })
 }
 
-/// The variables that every user of a machine has.
+/// Returns the standard environment variables of a user session.
 fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
     let (home, user) = (text(&ways.home)?, user_names::name_of(roots.uid()));
     let mut env: BTreeMap<String, String> = [
         ("PATH", if roots.uid().is_some() { path_for_others(&path) } else { path }),
-        // In a file of the job's own: daemons keep tickets by user id, for the next job to find.
+        // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
+        // them.
         ("KRB5CCNAME", format!("FILE:{home}/.krb5cc")),
         ("HOME", home),
         ("XDG_RUNTIME_DIR", text(&ways.run)?),
         ("LOGNAME", user.clone()),
         ("USER", user),
         ("SHELL", user_names::SHELL.to_owned()),
-        // The same on every host, and there without any package.
+        // This locale is the same on every host and needs no package.
         ("LANG", "C.UTF-8".to_owned()),
     ]
     .map(|(name, value)| (name.to_owned(), value))
@@ -253,8 +260,8 @@ fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<St
     Ok(env)
 }
 
-/// What a job finds in its environment: what every user of a machine has, then what the operator gives, then what the caller
-/// gives, then what is true in any case.
+/// Builds a job's environment. In increasing order of precedence, it has the standard variables, the operator's, the
+/// client's, and those that Remuda always sets.
 fn environment(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -265,11 +272,12 @@ fn environment(
     let roots = lease.roots();
     let mut env = root.map_or_else(|| usual_environment(roots, ways), |root| Ok(root.env.clone()))?;
     if root.is_some() && job.terminal.is_none() {
-        // Else a package such as tzdata waits for an answer.
+        // Otherwise, packages such as tzdata wait for interactive input.
         env.insert("DEBIAN_FRONTEND".to_owned(), "noninteractive".to_owned());
     }
     if job.terminal.is_some() {
-        // The usual prompt has the user, the host and the path, and says nothing of the worker. Bash reads its settings after PS1.
+        // Show the worker's name, which the usual prompt lacks. PROMPT_COMMAND is needed because Bash's startup files
+        // override PS1.
         let worker = roots.worker().rsplit('/').next().unwrap_or_default();
         env.insert("PS1".to_owned(), format!("{worker}$ "));
         env.insert("PROMPT_COMMAND".to_owned(), format!("PS1='{worker}:\\W\\$ '; unset PROMPT_COMMAND"));
@@ -299,8 +307,8 @@ fn environment(
     Ok(env)
 }
 
-/// A search path without the folders that another user may not enter: looking there for a command would be refused, and
-/// an absent command be reported as one that may not be run.
+/// Removes the directories that other users cannot enter from a search path. Searching them would fail with a
+/// permission error, so a missing command would be reported as not executable.
 pub(crate) fn path_for_others(path: &str) -> String {
     let closed = |part: &Path| fs::metadata(part).is_ok_and(|found| found.is_dir() && found.mode() & 0o001 == 0);
     let open = path.split(':').filter(|folder| !Path::new(folder).ancestors().any(closed));
@@ -312,13 +320,13 @@ fn text(path: &Path) -> io::Result<String> {
     text.map(str::to_owned)
 }
 
-/// Makes the job's folders, and says how it is contained in them. To be repeated as long as no job has begun.
+/// Creates the job's directories and returns its containment. Safe to retry until a job has started.
 pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
     if uid.is_some() && !host.capabilities().namespaces {
-        // In namespaces of its own it has another way to its folders.
+        // Without namespaces, the job reaches its directories through the agent's, so those must be traversable.
         let roots = lease.roots();
         for folder in [roots.folder(), roots.leases(), roots.temporaries(), lease.folder()] {
             sandbox::enterable(&folder)?;
@@ -359,20 +367,21 @@ pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<
     })
 }
 
-/// The same for a job with this fresh root.
+/// Creates the directories of a job with a fresh root, and returns its containment.
 fn make_rooms_in(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment> {
     for room in [lease.work(), lease.home()] {
         fs::create_dir_all(&room)?;
         sandbox::hand_over(&room, Some(root.spec.ids))?;
     }
-    // As in a container: the job's other users, such as that of a database, read the project. Those of the host do not get so far.
+    // As in a container, the job's other users, such as a database's, can read the project. Host users cannot get past
+    // the lease's directory.
     rustix::fs::chmod(lease.folder(), Mode::RWXU)?;
     rustix::fs::chmod(lease.work(), Mode::from_raw_mode(0o755))?;
     let (uid, memory) = (lease.roots().uid(), root.spec.memory.clone());
     Ok(Containment { uid, memory, root: Some(Box::new(root)), ..Containment::default() })
 }
 
-/// Gives the further folders to a job's user; those that are there then.
+/// Gives the extra directories to a job's user, and returns those that exist.
 pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
     let mut there = Vec::new();
     for folder in folders {
@@ -383,7 +392,8 @@ pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>)
     Ok(there)
 }
 
-/// Gives a further folder to the worker's user, whose alone it is; makes it if only it is missing. False: it is not there.
+/// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
+/// directory does not exist.
 fn further(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(folder.is_dir()) };
     let (above, name) = (folder.parent().unwrap_or(Path::new("/")), folder.file_name().unwrap_or(OsStr::new(".")));
@@ -394,19 +404,19 @@ fn further(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     }
     let Some(opened) = open::open_folder(folder, openat2)? else { return Ok(false) };
     match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))) {
-        // A filesystem that is read-only, or whose owners are decided elsewhere: the operator knows what may be
-        // written there.
+        // The filesystem is read-only or manages owners elsewhere. Its permissions are up to the operator.
         Ok(()) | Err(Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(true),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The further folders that a lease's job was given; none if nothing was started, or if its record cannot be read.
+/// Returns the extra directories that a lease's job was given. The list is empty if nothing was started or the record
+/// cannot be read.
 pub(crate) fn folders(lease: &LeasePaths) -> Vec<PathBuf> {
     rooms(lease).map(|rooms| rooms.folders).unwrap_or_default()
 }
 
-/// A lease on record whose job has these folders; nothing is started.
+/// Writes the spec of a job with these extra directories, without starting it.
 #[cfg(test)]
 pub(crate) fn lease_with_folders_in_a_test(lease: &LeasePaths, folders: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();

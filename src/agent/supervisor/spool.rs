@@ -1,15 +1,14 @@
-//! A stream of bytes on disk, bounded, with offsets that stay true.
+//! A size-limited byte stream on disk, with stable offsets.
 //!
-//! The stream `out` is cut into segments, each a file `out.N` where N is the offset of its first byte. A writer at its limit
-//! has no room while a reader follows the oldest segment (see `follower`), and drops it otherwise. What it could not
-//! write (a full disk) leaves a gap. A reader that asks for dropped bytes gets the next ones that are there, together
-//! with their offset. So nothing needs an index, and a crash needs no repair.
+//! The stream `out` is split into segments, each a file `out.N` where N is the offset of its first byte. At its size
+//! limit, the writer drops the oldest segment, or waits if a reader is following it (see `follower`). Data that cannot
+//! be written, as on a full disk, leaves a gap. A reader that asks for dropped bytes gets the next ones that exist,
+//! with their offset. The stream therefore needs no index and no repair after a crash.
 //!
-//! Invariants
-//! * A byte's offset never changes; the end is the sum of all that was appended, dropped or not.
-//! * At most the limit and one segment are on disk, and what was appended without room.
+//! # Invariants
 //!
-//! Never here: what the bytes are.
+//! * A byte's offset never changes. The end offset counts everything ever appended, including dropped bytes.
+//! * The disk holds at most the limit plus one segment, plus anything appended when there was no room.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -24,12 +23,12 @@ use std::{fs, io};
 use super::follower::unfollowed;
 use super::spare;
 
-/// Part of a stream.
+/// A contiguous run of bytes from a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// Where it begins.
+    /// The stream offset of the first byte.
     pub offset: u64,
-    /// Its bytes; not empty.
+    /// The bytes, which are never empty.
     pub data: Vec<u8>,
 }
 
@@ -37,22 +36,22 @@ pub struct Chunk {
 #[derive(Debug)]
 pub(crate) struct Writer {
     stream: PathBuf,
-    /// The segment being written, and the end that it will have when nothing is missing.
+    /// The segment being written, or `None` if the next append must start a new one.
     current: Option<File>,
     begin: u64,
     end: u64,
     segment: u64,
     limit: u64,
-    /// Whether room was made for the next segment. It stays, since only this writer adds any.
+    /// Whether room has been made for the next segment. This stays true, since only this writer adds segments.
     has_room: bool,
-    /// How long a reader may be away that comes back.
+    /// How long to wait for a reader to connect before dropping unread data.
     patience: Duration,
-    /// Since when it is known that no reader follows.
+    /// The time at which we first noticed that no reader was following.
     unread_since: Option<Instant>,
 }
 
 impl Writer {
-    /// Goes on at the end of the stream. No file is made before there is something to write.
+    /// Opens a stream for appending. No file is created until there is data to write.
     pub(crate) fn open(stream: &Path, segment: u64, limit: u64) -> io::Result<Self> {
         let end = end(stream)?;
         let (stream, patience) = (stream.to_path_buf(), Duration::ZERO);
@@ -69,29 +68,29 @@ impl Writer {
         })
     }
 
-    /// The same, which keeps what it would drop for so long, in case that a reader comes (back).
+    /// Makes the writer wait up to `reader_timeout` for a reader to connect before it drops data.
     pub(crate) fn patient(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
 
-    /// All bytes so far.
+    /// Returns the total number of bytes appended so far.
     pub(crate) fn end(&self) -> u64 {
         self.end
     }
 
-    /// How many bytes can be appended without dropping what a reader needs. It is asked for each time that anything happens to
-    /// a job, also where that prints nothing.
+    /// Returns the number of bytes that can be appended without dropping data that a reader needs. This must be cheap,
+    /// because it is called on every event, even for a silent job.
     pub(crate) fn room(&mut self) -> u64 {
         let rest = (self.begin + self.segment).saturating_sub(self.end);
         if self.current.is_some() && rest > 0 {
             return rest;
         }
-        // What fails here fails again when it is appended, and is counted there.
+        // Ignore errors here. They recur during the append, which accounts for them.
         if self.has_room || self.make_room().unwrap_or(true) { self.segment } else { 0 }
     }
 
-    /// Appends, with room or without. Bytes that cannot be written count as dropped, since the job must not be
-    /// stopped by that.
+    /// Appends data, whether or not there is room. Bytes that cannot be written count as dropped, since a write error
+    /// must not stop the job.
     pub(crate) fn append(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             let room = (self.begin + self.segment).saturating_sub(self.end);
@@ -112,13 +111,13 @@ impl Writer {
     fn put(&mut self, data: &[u8]) {
         let written = self.current.as_mut().map(|file| file.write_all(data));
         if !matches!(written, Some(Ok(()))) {
-            // The next append begins a segment at the true offset.
+            // If the spare space fails too, the next append starts a new segment at the correct offset.
             self.current = self.put_in_spare(data);
         }
         self.end += data.len() as u64;
     }
 
-    /// Puts what the disk did not take of the data into the space that was kept for that, if it is still there.
+    /// Writes the part of `data` that did not fit on the disk to the reserved spare space, if that is still unused.
     fn put_in_spare(&mut self, data: &[u8]) -> Option<File> {
         let there = fs::metadata(path_of(&self.stream, self.begin)).map_or(0, |segment| segment.len());
         let begin = (self.begin + there).max(self.end);
@@ -137,7 +136,7 @@ impl Writer {
         open_segment(&self.stream, self.begin)
     }
 
-    /// Drops the oldest segments, as far as another one would be too many. False: they are needed.
+    /// Drops the oldest segments to make room for a new one. Returns `false` if a reader still needs them.
     fn make_room(&mut self) -> io::Result<bool> {
         let segments = segments(&self.stream)?;
         let keep = (self.limit / self.segment).max(1);
@@ -157,7 +156,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Whether a reader may still come that finds the oldest segment: none follows these later ones, and that is new.
+    /// Returns `true` if the oldest segment should be kept for a reader that may still connect: nobody follows the
+    /// `later` segments, and the timeout has not passed.
     fn awaits_a_reader(&mut self, later: &[u64]) -> bool {
         let followed = |begin: &u64| matches!(unfollowed(&path_of(&self.stream, *begin)), Ok(None));
         if later.iter().any(followed) {
@@ -168,7 +168,7 @@ impl Writer {
     }
 }
 
-/// Adds a segment at the end of a stream that nobody else adds to. Returns how many of the bytes the disk has taken.
+/// Adds a segment at the end of a stream that has no other writer. Returns the number of bytes written.
 pub(super) fn add(stream: &Path, end: u64, data: &[u8]) -> usize {
     if data.is_empty() {
         return 0;
@@ -189,32 +189,33 @@ fn open_segment(stream: &Path, begin: u64) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o600).open(path_of(stream, begin))
 }
 
-/// The end of the stream: how many bytes were ever appended, as far as they are on disk.
+/// Returns the stream's end offset, according to the segments on disk.
 pub(crate) fn end(stream: &Path) -> io::Result<u64> {
     extent(stream).map(|extent| extent.end)
 }
 
-/// From the first byte that is still there to the end of the stream.
+/// Returns the range from the first byte that still exists to the end of the stream.
 pub(super) fn extent(stream: &Path) -> io::Result<Range<u64>> {
     loop {
         let segments = segments(stream)?;
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(0..0) };
         match fs::metadata(path_of(stream, *last)) {
             Ok(found) => return Ok(*first..last + found.len()),
-            // It was removed since it was listed, such as by a caller who has read all.
+            // The segment was removed after we listed it, for example by a client that has read everything.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Up to `max` bytes from `offset` on, or from the next offset that is still there. `None`: nothing yet.
+/// Reads up to `max` bytes, starting at `offset` or at the next byte that still exists. Returns `None` if there are
+/// none yet.
 #[cfg(test)]
 pub(crate) fn read(stream: &Path, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
     super::follower::Follower::new(stream.to_owned(), offset).next(max)
 }
 
-/// Removes all that is there. Only for a stream that nobody writes any more; another caller may remove it at the same time.
+/// Deletes all segments of a stream that is no longer being written. Concurrent calls are safe.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
     segments(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(path_of(stream, begin)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -293,7 +294,7 @@ mod tests {
         let stream = folder.path().join("out");
         let mut writer = Writer::open(&stream, 10, 20).unwrap();
         assert_eq!(writer.room(), 10);
-        // These would be too many, if it looked.
+        // If the writer listed the directory, it would find too many segments and drop some.
         for begin in 0..5 {
             fs::write(path_of(&stream, begin), "x").unwrap();
         }

@@ -1,9 +1,7 @@
-//! A terminal for a command: the supervisor has one side of it, the command the other. And what the command may call it.
+//! Creates and resizes the pseudo-terminal of a command, and picks a usable `TERM` value for it.
 //!
-//! The command becomes the leader of a session at it (see `helper`), so that keys such as Ctrl-C reach whatever program is in
-//! the foreground.
-//!
-//! Never here: moving bytes, see `pumps`.
+//! The supervisor holds one side and the command the other. The command becomes the terminal's session leader (see
+//! `helper`), so that keys such as Ctrl-C reach the foreground program.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,46 +20,48 @@ use crate::os::record;
 use crate::sandbox::JobPipes;
 use crate::sandbox::root::{BASE, PREPARED, RootPlace, RootSpec};
 
-/// In the execution's folder: the size that the terminal is to have.
+/// The file in an execution's directory that holds the requested terminal size.
 const SIZE: &str = "size.json";
 
-/// Where a host describes terminals by name.
+/// The directories of a system's terminfo database.
 const DESCRIPTIONS: [&str; 4] = ["/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo", "/usr/lib/terminfo"];
 
-/// Sent to a supervisor through `control`, in place of a signal's number, when a size was written.
+/// The control byte that tells a supervisor that a new terminal size was written.
 pub(super) const RESIZE: u8 = 0xf3;
 
-/// A terminal's size.
+/// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
-    /// Lines.
+    /// The number of lines.
     pub rows: u16,
-    /// Characters in a line.
+    /// The number of characters per line.
     pub columns: u16,
 }
 
-/// Makes a terminal: the command's ends, and this process's. What is written there comes out as standard output.
-/// `root`: the first process of the command's fresh root.
+/// Creates a terminal, and returns the command's ends and the supervisor's. All its output appears as standard output.
+/// `root` is the first process of the command's fresh root, if any.
 pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), RootPlace::open_terminal)?;
     rustix::pty::unlockpt(&ours)?;
     let theirs = rustix::pty::ioctl_tiocgptpeer(&ours, flags)?;
     let mut modes = rustix::termios::tcgetattr(&theirs)?;
-    // Erasing a character takes all of its bytes.
+    // Make erasing remove all bytes of a multibyte character.
     modes.input_modes |= InputModes::IUTF8;
     rustix::termios::tcsetattr(&theirs, OptionalActions::Now, &modes)?;
     resize(&ours, size)?;
-    // Shared by all descriptors of this side.
+    // The non-blocking flag applies to all descriptors of this side.
     rustix::io::ioctl_fionbio(&ours, true)?;
     let job = JobPipes { stdin: Some(theirs.try_clone()?), stdout: theirs.try_clone()?, stderr: theirs };
-    // Nothing ever comes out of this one.
+    // A terminal has no separate standard error, so use a pipe that stays empty.
     let (silent, _) = io::pipe()?;
     Ok((job, JobPipes { stdin: Some(ours.try_clone()?), stdout: ours, stderr: OwnedFd::from(silent) }))
 }
 
-/// What stands in for a terminal that is newer than its host's descriptions: programs such as `vim` refuse one that they do not
-/// know, and nearly all of today do what xterm does. None where it is described, if only in the user's `home`, or nothing is.
+/// Returns a substitute `TERM` value for a terminal that the host's terminfo database does not know. Programs such as
+/// `vim` reject unknown terminals, and almost all modern ones are compatible with xterm.
+///
+/// Returns `None` if the terminal is known, even if only in the user's `home`, or if no substitute is known either.
 pub(super) fn stand_in(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
     let folders: Vec<_> = match root {
         Some(root) => {
@@ -88,7 +88,7 @@ fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
     Ok(rustix::termios::tcsetwinsize(terminal, size)?)
 }
 
-/// Gives the terminal the size that was written last.
+/// Resizes the terminal to the most recently requested size.
 pub(super) fn adjust(terminal: impl AsFd, folder: &Path) -> io::Result<()> {
     match record::read(&folder.join(SIZE))? {
         Some(size) => resize(terminal, size),
@@ -96,17 +96,17 @@ pub(super) fn adjust(terminal: impl AsFd, folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Asks for another size of an execution's terminal; one that has ended needs none.
+/// Requests a new size for an execution's terminal. Does nothing if the execution has ended.
 pub fn resize_terminal(lease: &LeasePaths, size: TerminalSize) -> io::Result<()> {
     record::write_unsynced(&lease.records().join(SIZE), &size)?;
     poke(lease, RESIZE).map(drop)
 }
 
-/// Tells an execution's command that its terminal is gone, if it has one: a shell there ignores SIGTERM.
+/// Sends SIGHUP to an execution's command if it has a terminal, because an interactive shell ignores SIGTERM.
 pub(crate) fn hang_up(lease: &LeasePaths) {
     let spec = record::read::<Spec>(&lease.records().join("spec.json")).ok().flatten();
     if spec.is_some_and(|spec| spec.terminal.is_some()) {
-        // One that cannot be told has the grace that others have.
+        // If this fails, the command still gets the usual grace period.
         let _ = signal(lease, Signal::HUP.as_raw());
     }
 }
