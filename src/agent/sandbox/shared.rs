@@ -118,7 +118,7 @@ impl NamespaceHold {
     /// find no record and create their own.
     pub(super) fn name(&self, init: Id) {
         if let Err(error) = self.write(init) {
-            log::say(&format!("later executions will not see this one: {error}"));
+            log::say(&format!("cannot record the namespaces, so later executions will not share them: {error}"));
         }
         self.let_go(init);
     }

@@ -53,6 +53,6 @@ fn become_only(uid: u32) -> io::Result<()> {
     if is_his && rustix::thread::capabilities(None)?.effective.is_empty() {
         Ok(())
     } else {
-        Err(io::Error::other("this process still has another user's rights"))
+        Err(io::Error::other("this process still has another user's privileges"))
     }
 }

@@ -84,7 +84,7 @@ pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
         }
         Err(SpawnError::Command(error)) => failed(&format!("as another user: {error}"), may_pass(&error)),
         Err(SpawnError::Containment(error)) => failed(&error.to_string(), may_pass(&error)),
-        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => failed("something was executed that is no program", false),
+        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => failed("the trial unexpectedly executed a path that should not exist", false),
     }
 }
 

@@ -134,7 +134,7 @@ fn covers(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
         for part in way {
             if fs::metadata(part).map_err(|error| said("way to", folder, error))?.mode() & 0o001 == 0 {
                 if part == Path::new("/") {
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "/ is closed to other users"));
+                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "other users are not allowed to enter /"));
                 }
                 covers.insert(part.to_path_buf());
                 break;

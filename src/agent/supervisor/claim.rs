@@ -59,7 +59,7 @@ pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob
     let grouped = spec.group.as_deref().is_some_and(|path| match groups(path) {
         Ok(()) => true,
         Err(error) => {
-            say(&format!("{}: {error}; going on without a cgroup", path.display()));
+            say(&format!("{}: {error}; continuing without a cgroup", path.display()));
             false
         }
     });

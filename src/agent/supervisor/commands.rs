@@ -221,7 +221,7 @@ pub(crate) fn keep(roots: &Roots, run: u64) {
     }
     for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
         if let Err(error) = keep_one(&roots.lease(epoch)) {
-            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot keep the output of a job");
+            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot archive a job's output");
         }
     }
 }

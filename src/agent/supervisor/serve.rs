@@ -124,7 +124,7 @@ impl Supervisor {
                 this.started(started, &mut record)?;
                 // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
-                    say(&format!("lease.json does not name the job's process: {error}"));
+                    say(&format!("cannot record the job's process in lease.json: {error}"));
                 }
                 failpoint::hit("agent.supervisor.after_spawn");
             }
@@ -256,7 +256,7 @@ impl Supervisor {
         if !self.exited {
             // If init was the first process of its namespaces, the kernel has already killed the job.
             if let Some(Err(error)) = self.inner.map(process::kill_tree) {
-                say(&format!("the job may go on: {error}"));
+                say(&format!("cannot kill the job, which may still be running: {error}"));
             }
             self.ended(0, rustix::process::Signal::KILL.as_raw());
         }
@@ -310,7 +310,7 @@ impl Supervisor {
         if let Some(terminal) = &self.out.pipe
             && let Err(error) = terminal::adjust(terminal, &self.folder)
         {
-            say(&format!("the terminal keeps its size: {error}"));
+            say(&format!("cannot resize the terminal: {error}"));
         }
     }
 

@@ -316,7 +316,7 @@ pub(crate) fn path_for_others(path: &str) -> String {
 }
 
 fn text(path: &Path) -> io::Result<String> {
-    let text = path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a folder's name is not UTF-8"));
+    let text = path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a directory path is not valid UTF-8"));
     text.map(str::to_owned)
 }
 
