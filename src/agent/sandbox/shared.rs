@@ -99,7 +99,7 @@ impl SharedNamespaces {
     }
 
     /// Returns the recorded first process of the namespaces, if it is alive.
-    fn named(&self) -> io::Result<Option<Id>> {
+    fn live_first_process(&self) -> io::Result<Option<Id>> {
         // A process that was killed leaves a stale record.
         Ok(self.read()?.filter(|init| process::is_alive(*init)))
     }

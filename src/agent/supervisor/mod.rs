@@ -101,6 +101,7 @@ mod limits {
     pub(super) const LOCKED: Duration = Duration::from_secs(5);
     /// The shortest interval for polling an execution's files.
     pub(super) const LOOK_FIRST: Duration = Duration::from_millis(1);
+    /// The longest interval for polling an execution's files.
     pub(super) const LOOK_LAST: Duration = Duration::from_millis(25);
 }
 
@@ -290,8 +291,8 @@ async fn start_contained(
             None => {}
         }
         if let Some(status) = ended {
-            let words = fs::read_to_string(words).unwrap_or_default();
-            return Err(io::Error::other(format!("the supervisor ended ({status}): {}", words.trim())).into());
+            let output = fs::read_to_string(words).unwrap_or_default();
+            return Err(io::Error::other(format!("the supervisor ended ({status}): {}", output.trim())).into());
         }
         if Instant::now() > deadline {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the supervisor did not start in time").into());

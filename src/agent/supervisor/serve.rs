@@ -129,7 +129,7 @@ impl Supervisor {
                 failpoint::hit("agent.supervisor.after_spawn");
             }
             Err(refused) => {
-                this.refused(spec, &refused);
+                this.handle_spawn_error(spec, &refused);
                 this.record();
             }
         }
@@ -194,7 +194,7 @@ impl Supervisor {
                 () = self.input.step(), if self.input.has_pending() => {}
                 poked = read_byte(&mut control) => match poked {
                     // There is new input, or a reader has made progress.
-                    0 => self.input.look(),
+                    0 => self.input.poll(),
                     CLOSE_OUT => self.close_output(),
                     CLOSE_ERR => self.err.pipe = None,
                     RESIZE => self.resize(),
@@ -204,7 +204,7 @@ impl Supervisor {
                 message = next_message(self.init.as_ref()) => self.message(&message),
                 _ = look.tick(), if held || self.input.is_open() || self.unrecorded.is_some() => {
                     self.record();
-                    self.input.look();
+                    self.input.poll();
                 }
             }
         }
@@ -227,7 +227,7 @@ impl Supervisor {
         }
     }
 
-    fn ended(&mut self, code: i32, signal: i32) {
+    fn handle_job_exit(&mut self, code: i32, signal: i32) {
         self.main = None;
         self.input.close();
         self.out.drain();
@@ -262,7 +262,7 @@ impl Supervisor {
         }
     }
 
-    fn refused(&mut self, spec: &Spec, refused: &SpawnError) {
+    fn handle_spawn_error(&mut self, spec: &Spec, refused: &SpawnError) {
         let (program, lacks) =
             (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
         let (code, words) = match refused {
