@@ -133,7 +133,7 @@ mod tests {
         // one.
         let shared = ["/scratch"].as_slice();
         assert!(allowed(shared, &elsewhere).is_ok());
-        supervisor::lease_with_folders_in_a_test(&other.lease(7), &["/scratch/deep"]);
+        supervisor::write_spec_for_test(&other.lease(7), &["/scratch/deep"]);
         assert!(allowed(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
     }
 }

@@ -235,7 +235,7 @@ mod tests {
         let found = attribute_one(Activity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
-        crate::supervisor::lease_with_folders_in_a_test(&other.lease(7), &[]);
+        crate::supervisor::write_spec_for_test(&other.lease(7), &[]);
         let found = attribute_one(Activity::for_test(false));
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }

@@ -187,7 +187,7 @@ fn create_pid_namespace() -> io::Result<()> {
 
 /// Puts this process's future children in the pid namespace of the process `first`.
 fn join_pid_namespace(first: Id) -> io::Result<()> {
-    shared::enter_pids(first)?;
+    shared::enter_pid_namespace(first)?;
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }

@@ -53,12 +53,12 @@ impl SharedNamespaces {
     pub(super) fn hold(self) -> io::Result<NamespaceHold> {
         loop {
             self.lock(FlockOperation::LockShared)?;
-            if let Some(init) = self.named()? {
+            if let Some(init) = self.live_first_process()? {
                 return Ok(NamespaceHold { file: self, joined: Some(init) });
             }
             // Upgrading the lock releases it first, so another supervisor may win the race.
             self.lock(FlockOperation::LockExclusive)?;
-            if self.named()?.is_none() {
+            if self.live_first_process()?.is_none() {
                 return Ok(NamespaceHold { file: self, joined: None });
             }
         }
@@ -71,7 +71,7 @@ impl SharedNamespaces {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,
             // Clear the record for the next lock holder. If locking is unsupported, nobody can have joined.
             Ok(()) | Err(_) => {
-                if self.names_this_process() {
+                if self.records_this_process() {
                     let _ = self.0.set_len(0);
                 }
                 true
@@ -83,10 +83,10 @@ impl SharedNamespaces {
     ///
     /// If the disk was full, this process was never recorded, and the file may name the first process of newer
     /// namespaces. We compare start times, because pids differ inside and outside the namespace.
-    fn names_this_process(&self) -> bool {
+    fn records_this_process(&self) -> bool {
         let own = process::own().map(|own| own.start);
         // If in doubt, clear the record: nobody must join a process that is about to exit.
-        !matches!((self.read(), own), (Ok(Some(named)), Ok(start)) if named.start != start)
+        !matches!((self.read(), own), (Ok(Some(recorded)), Ok(start)) if recorded.start != start)
     }
 
     fn lock(&self, operation: FlockOperation) -> io::Result<()> {
@@ -120,7 +120,7 @@ impl NamespaceHold {
         if let Err(error) = self.write(init) {
             log::say(&format!("cannot record the namespaces, so later executions will not share them: {error}"));
         }
-        self.let_go(init);
+        self.release(init);
     }
 
     fn write(&self, init: Id) -> io::Result<()> {
@@ -131,7 +131,7 @@ impl NamespaceHold {
     }
 
     /// Releases the lock and wakes the first process, which may be waiting to exit.
-    fn let_go(&self, init: Id) {
+    fn release(&self, init: Id) {
         let _ = rustix::fs::flock(&self.file.0, FlockOperation::Unlock);
         // The first process rechecks the lock on every SIGCHLD.
         let _ = process::signal(init, Signal::CHILD, false);
@@ -141,24 +141,24 @@ impl NamespaceHold {
 impl Drop for NamespaceHold {
     fn drop(&mut self) {
         if let Some(init) = self.joined {
-            self.let_go(init);
+            self.release(init);
         }
     }
 }
 
 /// Puts this process's future children in the pid namespace of `init`. A non-root user first joins the matching user
 /// namespace, which gives it the same capabilities there as the creator.
-pub(super) fn enter_pids(init: Id) -> io::Result<()> {
-    let pids = link(init, "pid")?;
+pub(super) fn enter_pid_namespace(init: Id) -> io::Result<()> {
+    let pids = open_namespace(init, "pid")?;
     if !rustix::process::geteuid().is_root() {
-        enter(&link(init, "user")?, LinkNameSpaceType::User)?;
+        enter(&open_namespace(init, "user")?, LinkNameSpaceType::User)?;
     }
     enter(&pids, LinkNameSpaceType::ProcessID)
 }
 
 /// Joins the mount and IPC namespaces of `init`, which is identified by its pid on the host.
 pub(super) fn enter_view(init: Id) -> io::Result<()> {
-    let (mounts, ipc) = (link(init, "mnt")?, link(init, "ipc")?);
+    let (mounts, ipc) = (open_namespace(init, "mnt")?, open_namespace(init, "ipc")?);
     // A thread that shares its working directory with others cannot change its mount namespace.
     super::unshare(UnshareFlags::FS)?;
     enter(&ipc, LinkNameSpaceType::InterProcessCommunication)?;
@@ -167,23 +167,23 @@ pub(super) fn enter_view(init: Id) -> io::Result<()> {
 
 /// Opens the namespace of this kind that `init` created. Namespaces are per thread, so this looks for a thread whose
 /// namespace differs from ours.
-fn link(init: Id, name: &str) -> io::Result<File> {
+fn open_namespace(init: Id, name: &str) -> io::Result<File> {
     let opened = |path: &Path| {
         let file =
             File::open(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
         Ok::<_, io::Error>((open::identity(file.as_fd())?, file))
     };
     let (own, _) = opened(&Path::new("/proc/thread-self/ns").join(name))?;
-    let mut refused = io::Error::other(format!("process {} is in this one's namespace `{name}`", init.pid));
+    let mut last_error = io::Error::other(format!("process {} is in this one's namespace `{name}`", init.pid));
     for thread in std::fs::read_dir(format!("/proc/{}/task", init.pid))? {
         match opened(&thread?.path().join("ns").join(name)) {
             Ok((found, namespace)) if found != own => return Ok(namespace),
             Ok(_) => {}
             // The thread may have just exited.
-            Err(error) => refused = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
 fn enter(namespace: &File, kind: LinkNameSpaceType) -> io::Result<()> {
@@ -199,12 +199,12 @@ mod tests {
     use crate::host::trial::skip;
 
     #[test]
-    fn a_first_process_takes_no_name_away_but_its_own() {
-        let place = tempfile::tempdir().unwrap();
-        let file = place.path().join("namespaces");
+    fn exiting_first_process_clears_only_its_own_record() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = temp_dir.path().join("namespaces");
         let own = process::own().unwrap();
-        let left = |named: Id| {
-            std::fs::write(&file, serde_json::to_vec(&named).unwrap()).unwrap();
+        let left = |recorded: Id| {
+            std::fs::write(&file, serde_json::to_vec(&recorded).unwrap()).unwrap();
             assert!(SharedNamespaces::open(&file).unwrap().may_end());
             SharedNamespaces::open(&file).unwrap().read().unwrap()
         };
@@ -216,20 +216,20 @@ mod tests {
 
     /// Thread IDs wrap around, so the highest one need not be the thread that created the namespace.
     #[test]
-    fn the_namespaces_are_those_of_the_thread_that_made_them() {
+    fn opens_the_namespace_of_the_thread_that_created_it() {
         let own = process::own().unwrap();
-        let ((tell, told), end) = (mpsc::channel(), Barrier::new(3));
+        let ((sender, receiver), end) = (mpsc::channel(), Barrier::new(3));
         let (made, found) = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let made = super::super::unshare(UnshareFlags::NEWNS);
                 let made = made.and_then(|()| open::identity(File::open("/proc/thread-self/ns/mnt")?.as_fd()));
-                let _ = tell.send(made);
+                let _ = sender.send(made);
                 end.wait();
             });
-            let made = told.recv();
+            let made = receiver.recv();
             // Start a later thread, which has a higher ID.
             scope.spawn(|| end.wait());
-            let found = link(own, "mnt").and_then(|found| open::identity(found.as_fd()));
+            let found = open_namespace(own, "mnt").and_then(|found| open::identity(found.as_fd()));
             end.wait();
             (made, found)
         });

@@ -25,8 +25,8 @@ use crate::sandbox::{HelperTask, Launcher};
 pub(crate) fn end(launcher: &Launcher, uid: u32) -> io::Result<bool> {
     let mut command = launcher.command(&HelperTask::Sweep { uid })?;
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut asks = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?;
-    Ok(asks.wait()?.success())
+    let mut helper = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?;
+    Ok(helper.wait()?.success())
 }
 
 /// Runs the helper task that switches to `uid` and kills all of that user's processes.
@@ -49,8 +49,8 @@ fn become_only(uid: u32) -> io::Result<()> {
     let none = CapabilitySet::empty();
     rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
     // Verify the switch, because with root's privileges the signal would kill every process on the host.
-    let is_his = !user.is_root() && rustix::process::geteuid() == user && rustix::process::getuid() == user;
-    if is_his && rustix::thread::capabilities(None)?.effective.is_empty() {
+    let has_switched = !user.is_root() && rustix::process::geteuid() == user && rustix::process::getuid() == user;
+    if has_switched && rustix::thread::capabilities(None)?.effective.is_empty() {
         Ok(())
     } else {
         Err(io::Error::other("this process still has another user's privileges"))

@@ -268,7 +268,7 @@ async fn what_cannot_be_contained_is_not_run() {
     let uid = bench.roots.uid();
     let containment = super::job_process::Containment { uid, privileges: true, view: Some(view), ..Default::default() };
     let spec = JobSpec { command, ..JobSpec::default() };
-    supervisor::start_contained_in_a_test(&lease, &spec, containment).await.unwrap();
+    supervisor::start_contained_for_test(&lease, &spec, containment).await.unwrap();
     let exit = ended(&lease).await;
     assert_eq!(exit.code, 126);
     assert!(exit.failure.contains("not contained") && exit.failure.contains("missing"), "{}", exit.failure);

@@ -22,9 +22,9 @@ use crate::sandbox::{HelperTask, Launcher};
 
 /// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
 /// returns.
-const NO_PROGRAM: &str = "/dev/null/program";
+const IMPOSSIBLE_PROGRAM: &str = "/dev/null/program";
 /// The exit code of a trial that failed for a transient reason.
-const TRY_AGAIN: u8 = 75;
+const TRANSIENT_EXIT_CODE: u8 = 75;
 
 /// Tries a kind of containment, using scratch space in the agent's `state` directory. The error says what this host
 /// does not support.
@@ -41,17 +41,17 @@ pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, names
         let view = View { hidden, shown, private: scratch.join("private"), home: work.clone(), ..View::default() };
         let view = namespaces.then_some(view);
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
-        let command = vec![NO_PROGRAM.to_owned()];
+        let command = vec![IMPOSSIBLE_PROGRAM.to_owned()];
         let spec = ProcessSpec { command, work, containment, ..ProcessSpec::default() };
         let mut tried = launcher.command(&HelperTask::Try { spec: Box::new(spec) })?;
-        let ended = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
-        let words = format!("{} ({})", String::from_utf8_lossy(&ended.stderr).trim(), ended.status);
-        let was_killed = ended.status.signal() == Some(Signal::KILL.as_raw());
-        match ended.status.code() {
+        let output = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
+        let message = format!("{} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status);
+        let was_killed = output.status.signal() == Some(Signal::KILL.as_raw());
+        match output.status.code() {
             Some(0) => Ok(()),
-            Some(code) if code == i32::from(TRY_AGAIN) => Err(io::Error::new(io::ErrorKind::Interrupted, words)),
-            None if was_killed => Err(io::Error::new(io::ErrorKind::Interrupted, words)),
-            Some(_) | None => Err(io::Error::other(words)),
+            Some(code) if code == i32::from(TRANSIENT_EXIT_CODE) => Err(io::Error::new(io::ErrorKind::Interrupted, message)),
+            None if was_killed => Err(io::Error::new(io::ErrorKind::Interrupted, message)),
+            Some(_) | None => Err(io::Error::other(message)),
         }
     });
     clear().and(tried)
@@ -61,11 +61,11 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     let work = scratch.join("work");
     fs::create_dir_all(&work)?;
     for (_, name) in PRIVATE {
-        let folder = scratch.join("private").join(name);
-        fs::create_dir_all(&folder)?;
+        let directory = scratch.join("private").join(name);
+        fs::create_dir_all(&directory)?;
         // Set the owner as for a real job. With a restrictive umask and a state directory under /tmp, every other path
         // goes through this one.
-        super::hand_over(&folder, uid)?;
+        super::hand_over(&directory, uid)?;
     }
     if uid.is_some() {
         super::enterable(scratch)?;
@@ -82,15 +82,15 @@ pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
         Err(SpawnError::Command(error)) if error.raw_os_error() == Some(Errno::NOTDIR.raw_os_error()) => {
             ExitCode::SUCCESS
         }
-        Err(SpawnError::Command(error)) => failed(&format!("as another user: {error}"), may_pass(&error)),
-        Err(SpawnError::Containment(error)) => failed(&error.to_string(), may_pass(&error)),
-        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => failed("the trial unexpectedly executed a path that should not exist", false),
+        Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), may_pass(&error)),
+        Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), may_pass(&error)),
+        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => report_failure("the trial unexpectedly executed a path that should not exist", false),
     }
 }
 
-fn failed(words: &str, passes: bool) -> ExitCode {
-    log::say(words);
-    if passes { ExitCode::from(TRY_AGAIN) } else { ExitCode::FAILURE }
+fn report_failure(message: &str, is_transient: bool) -> ExitCode {
+    log::say(message);
+    if is_transient { ExitCode::from(TRANSIENT_EXIT_CODE) } else { ExitCode::FAILURE }
 }
 
 /// Returns `true` if an error may be transient, such as a lack of memory, processes or file descriptors. ENOSPC does
@@ -114,13 +114,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_lacking_for_a_moment_passes() {
-        let passes = |errno: Errno| {
+    fn only_resource_shortages_count_as_transient() {
+        let is_transient = |errno: Errno| {
             let error = io::Error::from(errno);
             assert_eq!(may_pass(&explained("open /", &error)), may_pass(&error), "{error}");
             may_pass(&error)
         };
-        assert!([Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::INTR].into_iter().all(passes));
-        assert!(![Errno::PERM, Errno::NOSPC, Errno::INVAL, Errno::NOSYS].into_iter().any(passes));
+        assert!([Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::INTR].into_iter().all(is_transient));
+        assert!(![Errno::PERM, Errno::NOSPC, Errno::INVAL, Errno::NOSYS].into_iter().any(is_transient));
     }
 }

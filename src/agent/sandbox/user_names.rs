@@ -20,11 +20,11 @@ const TABLES: [(&str, &str); 2] = [("/etc/passwd", "passwd"), ("/etc/group", "gr
 
 /// Returns the user name for a job's uid. `None` stands for the agent's own user.
 pub(crate) fn name_of(uid: Option<u32>) -> String {
-    let Some(uid) = uid else { return agents_name() };
+    let Some(uid) = uid else { return agent_user_name() };
     format!("remuda-{uid}")
 }
 
-fn agents_name() -> String {
+fn agent_user_name() -> String {
     let uid = rustix::process::geteuid().as_raw().to_string();
     let table = fs::read_to_string(TABLES[0].0).unwrap_or_default();
     let mut users = table.lines().map(|line| line.split(':'));
@@ -34,7 +34,7 @@ fn agents_name() -> String {
 
 /// Writes copies of the user and group databases, with this user added, to `directory`. Returns pairs of the original's
 /// path and the copy's. A database that the host lacks is skipped.
-pub(super) fn write(folder: &Path, uid: u32, home: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+pub(super) fn write(directory: &Path, uid: u32, home: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     // A field cannot contain the file's separator characters.
     let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
     let name = name_of(Some(uid));
@@ -53,7 +53,7 @@ pub(super) fn write(folder: &Path, uid: u32, home: &Path) -> io::Result<Vec<(Pat
             text.push(b'\n');
         }
         text.extend(line.into_bytes());
-        let copy = folder.join(copy);
+        let copy = directory.join(copy);
         let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&copy)?;
         // Set the mode explicitly, regardless of the agent's umask.
         rustix::fs::fchmod(&file, rustix::fs::Mode::from_raw_mode(0o644))?;

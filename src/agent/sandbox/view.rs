@@ -42,7 +42,7 @@ pub(crate) const PRIVATE: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "va
 const SHARED_MEMORY: &str = "/dev/shm";
 /// The socket directory of the name service cache daemon. It is hidden because programs ask the daemon first and would
 /// be told that the job's user does not exist.
-const NAME_SERVICE: &str = "/run/nscd";
+const NSCD_DIRECTORY: &str = "/run/nscd";
 /// The mount point of POSIX message queues, on hosts that have one.
 const QUEUES: &str = "/dev/mqueue";
 
@@ -68,57 +68,57 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
-        .map_err(|error| said("unshare", Path::new("/"), error))?;
+        .map_err(|error| path_error("unshare", Path::new("/"), error))?;
     // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", flags).map_err(|error| said("no propagation", Path::new("/"), error.into()))?;
+    rustix::mount::mount_change("/", flags).map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
 
     let mut shown = Vec::new();
-    let short_paths = view.short_paths.iter().map(|(short, folder)| (short, folder));
-    for (point, folder) in view.shown.iter().map(|folder| (folder, folder)).chain(short_paths) {
-        shown.push((point.clone(), tree(folder)?));
+    let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
+    for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
+        shown.push((point.clone(), clone_tree(directory)?));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let mut own = Vec::new();
     for (point, name) in PRIVATE {
-        if let Some(point) = folder_at(point) {
-            own.push((point, tree(&view.private.join(name))?));
+        if let Some(point) = resolve_directory(point) {
+            own.push((point, clone_tree(&view.private.join(name))?));
         }
     }
-    let memory = folder_at(SHARED_MEMORY);
-    let covers = covers(view, uid.is_some())?;
+    let memory = resolve_directory(SHARED_MEMORY);
+    let directories_to_hide = directories_to_hide(view, uid.is_some())?;
 
-    for (point, tree) in &own {
-        place(tree, point)?;
+    for (point, clone_tree) in &own {
+        attach(clone_tree, point)?;
     }
-    let in_place = |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
+    let is_already_covered = |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
     if let Some(memory) = &memory {
         mount("tmpfs", memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
-    for cover in covers.iter().filter(|cover| !in_place(cover)) {
+    for cover in directories_to_hide.iter().filter(|cover| !is_already_covered(cover)) {
         mount("tmpfs", cover, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755")?;
     }
     if let Some(uid) = uid {
-        if let Some(service) = folder_at(NAME_SERVICE) {
+        if let Some(service) = resolve_directory(NSCD_DIRECTORY) {
             match mount("tmpfs", &service, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755") {
                 // The daemon has just exited.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 mounted => mounted?,
             }
         }
-        fs::create_dir_all(&view.hidden).map_err(|error| said("make", &view.hidden, error))?;
+        fs::create_dir_all(&view.hidden).map_err(|error| path_error("make", &view.hidden, error))?;
         for (table, copy) in user_names::write(&view.hidden, uid, &view.home)? {
-            place(&file(&copy)?, &table)?;
+            attach(&clone_file(&copy)?, &table)?;
             // The bind mount keeps the copy alive, so its name can go.
             fs::remove_file(&copy)?;
         }
     }
-    for (point, tree) in &shown {
+    for (point, clone_tree) in &shown {
         // This only creates directories under a hidden path. Elsewhere they already exist.
-        fs::create_dir_all(point).map_err(|error| said("way to", point, error))?;
-        place(tree, point)?;
+        fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
+        attach(clone_tree, point)?;
     }
-    if let Some(queues) = folder_at(QUEUES) {
+    if let Some(queues) = resolve_directory(QUEUES) {
         mount("mqueue", &queues, MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")?;
     }
     mount("proc", Path::new("/proc"), MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")
@@ -126,63 +126,63 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
 
 /// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
 /// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
-fn covers(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
-    let mut covers = BTreeSet::from([view.hidden.clone()]);
-    for folder in view.shown.iter().filter(|_| others) {
-        let mut way: Vec<&Path> = folder.ancestors().skip(1).collect();
-        way.reverse();
-        for part in way {
-            if fs::metadata(part).map_err(|error| said("way to", folder, error))?.mode() & 0o001 == 0 {
+fn directories_to_hide(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
+    let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
+    for directory in view.shown.iter().filter(|_| others) {
+        let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
+        ancestors.reverse();
+        for part in ancestors {
+            if fs::metadata(part).map_err(|error| path_error("way to", directory, error))?.mode() & 0o001 == 0 {
                 if part == Path::new("/") {
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, "other users are not allowed to enter /"));
                 }
-                covers.insert(part.to_path_buf());
+                directories_to_hide.insert(part.to_path_buf());
                 break;
             }
         }
     }
-    let all = covers.clone();
-    covers.retain(|cover| !all.iter().any(|other| other != cover && cover.starts_with(other)));
-    Ok(covers)
+    let all = directories_to_hide.clone();
+    directories_to_hide.retain(|cover| !all.iter().any(|other| other != cover && cover.starts_with(other)));
+    Ok(directories_to_hide)
 }
 
 /// Resolves a host directory that may be a symlink. Returns `None` if it does not exist.
-fn folder_at(name: &str) -> Option<PathBuf> {
+fn resolve_directory(name: &str) -> Option<PathBuf> {
     fs::canonicalize(name).ok().filter(|path| path.is_dir())
 }
 
 /// Returns a detached clone of a directory and all the mounts below it.
-fn tree(folder: &Path) -> io::Result<OwnedFd> {
+fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
-    let opened = match open::open_folder(folder, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(folder, false),
+    let opened = match open::open_folder(directory, true) {
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
         opened => opened,
     };
-    let opened = opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| said("open", folder, error))?;
+    let opened = opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| path_error("open", directory, error))?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
-    rustix::mount::open_tree(&opened, c"", flags).map_err(|error| said("copy", folder, error.into()))
+    rustix::mount::open_tree(&opened, c"", flags).map_err(|error| path_error("copy", directory, error.into()))
 }
 
 /// Returns a detached bind mount of a file.
-fn file(path: &Path) -> io::Result<OwnedFd> {
+fn clone_file(path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
-    rustix::mount::open_tree(CWD, path, flags).map_err(|error| said("copy", path, error.into()))
+    rustix::mount::open_tree(CWD, path, flags).map_err(|error| path_error("copy", path, error.into()))
 }
 
-fn place(tree: &OwnedFd, point: &Path) -> io::Result<()> {
-    let placed = rustix::mount::move_mount(tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
-    placed.map_err(|error| said("place", point, error.into()))
+fn attach(clone_tree: &OwnedFd, point: &Path) -> io::Result<()> {
+    let placed = rustix::mount::move_mount(clone_tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+    placed.map_err(|error| path_error("place", point, error.into()))
 }
 
 fn mount(kind: &str, point: &Path, flags: MountFlags, options: &str) -> io::Result<()> {
     let options = std::ffi::CString::new(options)?;
     let mounted = rustix::mount::mount(kind, point, kind, flags, options.as_c_str());
-    mounted.map_err(|error| said(kind, point, error.into()))
+    mounted.map_err(|error| path_error(kind, point, error.into()))
 }
 
-fn said(what: &str, path: &Path, error: io::Error) -> io::Error {
+fn path_error(what: &str, path: &Path, error: io::Error) -> io::Error {
     trial::explained(format_args!("{what} {}", path.display()), &error)
 }

@@ -12,7 +12,7 @@ use crate::os::notices;
 use crate::os::notices::Watch;
 
 /// The interval for checking that the supervisor is alive, when inotify reports everything else.
-const KILLED: Duration = Duration::from_millis(250);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Watches an execution for changes to its output or state.
 #[derive(Debug)]
@@ -23,20 +23,20 @@ pub struct Changes {
 impl Changes {
     /// Starts watching an execution.
     pub fn of(lease: &LeasePaths) -> Self {
-        Self { watch: notices::watch(&lease.records(), says_something).ok() }
+        Self { watch: notices::watch(&lease.records(), is_output_or_exit).ok() }
     }
 
     /// Waits until the execution's files should be checked again. This method is cancel-safe.
     pub async fn next(&self) {
         match &self.watch {
-            Some(watch) => drop(tokio::time::timeout(KILLED, watch.changed()).await),
-            None => tokio::time::sleep(limits::LOOK_LAST).await,
+            Some(watch) => drop(tokio::time::timeout(LIVENESS_CHECK_INTERVAL, watch.changed()).await),
+            None => tokio::time::sleep(limits::MAX_POLL_INTERVAL).await,
         }
     }
 }
 
 /// Returns `true` if a file with this name holds output or the job's exit status.
-fn says_something(name: &[u8]) -> bool {
+fn is_output_or_exit(name: &[u8]) -> bool {
     name.starts_with(b"out.") || name.starts_with(b"err.") || name == b"exit.json"
 }
 
@@ -47,13 +47,13 @@ mod tests {
     use crate::host::trial::{Bench, NEVER};
 
     #[tokio::test]
-    async fn the_kernel_tells_of_output_and_of_the_end() {
+    async fn inotify_reports_output_and_exit() {
         let bench = Bench::plain(&["cgroup"]);
         let wait = |name| format!("until [ -e {name} ]; do sleep 0.01; done");
         let lease = bench.start(7, &format!("{}; echo hello; {}", wait("go"), wait("end"))).await;
         let watch = Changes::of(&lease).watch.unwrap();
-        let until = async |is_so: &dyn Fn() -> bool| {
-            while !is_so() {
+        let until = async |condition: &dyn Fn() -> bool| {
+            while !condition() {
                 tokio::time::timeout(NEVER, watch.changed()).await.expect("a notice");
             }
         };

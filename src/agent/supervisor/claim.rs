@@ -22,8 +22,8 @@ use crate::os::record::Slot;
 use crate::os::{process, record};
 
 /// Writes a line to the supervisor's log, ignoring errors such as a full disk.
-pub(super) fn say(words: &str) {
-    let _ = writeln!(io::stderr(), "{words}");
+pub(super) fn log_line(message: &str) {
+    let _ = writeln!(io::stderr(), "{message}");
 }
 
 /// The resources that a supervisor holds once it has claimed a job.
@@ -42,24 +42,24 @@ pub(super) struct Slots {
 
 /// Claims the job whose records are in `directory`. Returns `None` if it has no spec, another supervisor has claimed
 /// it, or its lease was stopped.
-pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
+pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
     let _ = rustix::process::setsid();
     let _lock = super::forbid::lock(lease)?;
     let mut records = ["lease.json", "exit.json"].into_iter();
-    let settled = lease.join("stop").exists() || records.any(|name| folder.join(name).exists());
-    let Some(spec) = record::read::<Spec>(&folder.join("spec.json"))? else { return Ok(None) };
+    let settled = lease.join("stop").exists() || records.any(|name| directory.join(name).exists());
+    let Some(spec) = record::read::<Spec>(&directory.join("spec.json"))? else { return Ok(None) };
     if settled {
         return Ok(None);
     }
     // Open the FIFO before writing the record, because the agent may send signals and input as soon as it exists.
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
-    let control = OpenOptions::new().read(true).write(true).custom_flags(flags).open(folder.join("control"))?;
+    let control = OpenOptions::new().read(true).write(true).custom_flags(flags).open(directory.join("control"))?;
     // If this fails, orphans go to the host's init process, and can still be found by their environment mark.
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
-    let grouped = spec.group.as_deref().is_some_and(|path| match groups(path) {
+    let grouped = spec.group.as_deref().is_some_and(|path| match set_up_cgroups(path) {
         Ok(()) => true,
         Err(error) => {
-            say(&format!("{}: {error}; continuing without a cgroup", path.display()));
+            log_line(&format!("{}: {error}; continuing without a cgroup", path.display()));
             false
         }
     });
@@ -79,20 +79,20 @@ pub(super) fn claim(folder: &Path, lease: &Path) -> io::Result<Option<ClaimedJob
         uid: spec.containment.uid,
         minds_ends: true,
     };
-    let slot = |name: &str| Slot::prepare(&folder.join(name));
+    let slot = |name: &str| Slot::prepare(&directory.join(name));
     for stream in ["out", "err"] {
-        spare::prepare(&folder.join(stream))?;
+        spare::prepare(&directory.join(stream))?;
     }
     let slots = Slots { lease: slot("lease.json")?, exit: slot("exit.json")? };
-    record::write_unsynced(&folder.join("lease.json"), &record)?;
-    tell_agent();
+    record::write_unsynced(&directory.join("lease.json"), &record)?;
+    notify_agent();
     failpoint::hit("agent.supervisor.after_record");
     Ok(Some(ClaimedJob { spec, record, control, slots }))
 }
 
 /// Tells the agent that the job was claimed, by closing the otherwise unused standard output. The agent also polls, so
 /// this only makes it notice sooner.
-fn tell_agent() {
+fn notify_agent() {
     let null = OpenOptions::new().write(true).open("/dev/null");
     let _ = null.and_then(|null| Ok(rustix::stdio::dup2_stdout(null)?));
 }
@@ -103,7 +103,7 @@ fn parent() -> io::Result<Option<process::Id>> {
     Ok(process::read(pid.as_raw_nonzero().get())?.map(|process| process.id))
 }
 
-fn groups(path: &Path) -> io::Result<()> {
+fn set_up_cgroups(path: &Path) -> io::Result<()> {
     let lease = Cgroup::at(path.to_path_buf());
     lease.child("job").create()?;
     lease.child("self").create()?;

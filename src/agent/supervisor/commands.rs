@@ -34,11 +34,11 @@ pub(crate) const DETACHED: &str = "detached.json";
 
 mod limits {
     /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
-    pub(super) const COMMANDS: usize = 100;
+    pub(super) const MAX_COMMANDS: usize = 100;
     /// The maximum number of bytes kept of each command's arguments.
-    pub(super) const WORDS: usize = 4 << 10;
+    pub(super) const MAX_ARGUMENT_BYTES: usize = 4 << 10;
     /// The estimated disk usage of a directory or small file.
-    pub(super) const BLOCK: u64 = 4 << 10;
+    pub(super) const BLOCK_BYTES: u64 = 4 << 10;
 }
 
 /// The content of `detached.json`: what the agent needs to see a detached job through.
@@ -104,7 +104,7 @@ pub(crate) fn of(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
 
 fn archived(lease: &LeasePaths) -> Option<JobRecord> {
     // A power cut may have left the record incomplete.
-    let kept: JobRecord = record::read(&kept_folder(&lease.execution(None)).join(RECORD)).ok()??;
+    let kept: JobRecord = record::read(&archive_directory(&lease.execution(None)).join(RECORD)).ok()??;
     (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
 }
 
@@ -128,7 +128,7 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             is_archived: false,
         });
         job.commands.push(command);
-        if job.commands.len() > limits::COMMANDS {
+        if job.commands.len() > limits::MAX_COMMANDS {
             break;
         }
     }
@@ -141,8 +141,8 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
     let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
     let words = match &spec.helper {
-        None => cut(spec.command.iter().cloned()),
-        Some(HelperWork::Command) => cut(spec.command.iter().map(lossy)),
+        None => truncate_arguments(spec.command.iter().cloned()),
+        Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
         Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
         Some(HelperWork::Copy(_)) => return Ok(None),
     };
@@ -153,7 +153,7 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
         ExecutionState::Lost { .. } => (false, None),
     };
     let [stdout, stderr] = STREAMS.map(|stream| spool::end(&stream.path(execution)));
-    let there = [stdout?, stderr?];
+    let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
         id: spec.execution.clone(),
@@ -161,41 +161,41 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
         started_unix_ms: supervisor_record(execution).ok().flatten().map_or(0, |record| record.since_unix_ms),
         running,
         exit,
-        bytes: [there[0].max(at_end[0]), there[1].max(at_end[1])],
-        readable: spec.terminal.is_none() && (there != [0; 2] || at_end == [0; 2]),
+        bytes: [on_disk[0].max(at_end[0]), on_disk[1].max(at_end[1])],
+        readable: spec.terminal.is_none() && (on_disk != [0; 2] || at_end == [0; 2]),
         is_results,
     }))
 }
 
-fn cut(words: impl Iterator<Item = String>) -> Vec<String> {
-    let (mut kept, mut room) = (Vec::new(), limits::WORDS);
+fn truncate_arguments(words: impl Iterator<Item = String>) -> Vec<String> {
+    let (mut kept, mut remaining) = (Vec::new(), limits::MAX_ARGUMENT_BYTES);
     for word in words {
-        if word.len() >= room {
-            kept.push(format!("{}…", &word[..word.floor_char_boundary(room)]));
+        if word.len() >= remaining {
+            kept.push(format!("{}…", &word[..word.floor_char_boundary(remaining)]));
             break;
         }
-        room -= word.len() + 1;
+        remaining -= word.len() + 1;
         kept.push(word);
     }
     kept
 }
 
 /// Returns the archive directory for an execution's output.
-fn kept_folder(execution: &LeasePaths) -> PathBuf {
+fn archive_directory(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().folder_of(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
 /// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
 pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
-    let places = [stream.path(execution), kept_folder(execution).join(stream.name())];
+    let locations = [stream.path(execution), archive_directory(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
-    for place in &places {
-        begins.extend(spool::segments(place)?);
+    for location in &locations {
+        begins.extend(spool::segments(location)?);
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
-        let Some(file) = places.iter().find_map(|place| open(&spool::path_of(place, *begin))) else { continue };
+        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else { continue };
         let (offset, length) = (offset.max(*begin), file.metadata()?.len());
         let mut data =
             vec![0; usize::try_from((begin + length).saturating_sub(offset)).map_or(max, |left| left.min(max))];
@@ -220,39 +220,39 @@ pub(crate) fn keep(roots: &Roots, run: u64) {
         return;
     }
     for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
-        if let Err(error) = keep_one(&roots.lease(epoch)) {
+        if let Err(error) = archive_job(&roots.lease(epoch)) {
             tracing::warn!(worker = roots.worker(), epoch, %error, "cannot archive a job's output");
         }
     }
 }
 
-fn keep_one(lease: &LeasePaths) -> io::Result<()> {
+fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = of(lease)? else { return Ok(()) };
-    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK);
+    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK_BYTES);
     for command in &mut job.commands {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
         for stream in STREAMS.into_iter().filter(|_| command.readable) {
-            let (from, to) = (stream.path(&execution), kept_folder(&execution).join(stream.name()));
+            let (from, to) = (stream.path(&execution), archive_directory(&execution).join(stream.name()));
             for begin in spool::segments(&from)? {
-                let found = fs::symlink_metadata(spool::path_of(&from, begin))?;
+                let found = fs::symlink_metadata(spool::segment_path(&from, begin))?;
                 if found.is_file() {
                     (inodes, bytes) = (inodes + 1, bytes + found.blocks() * 512);
-                    moves.push((spool::path_of(&from, begin), spool::path_of(&to, begin)));
+                    moves.push((spool::segment_path(&from, begin), spool::segment_path(&to, begin)));
                 }
             }
         }
         if command.id.is_some() && moves.len() > before {
-            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK);
+            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK_BYTES);
         }
     }
     let unread = lease.folder().join(DETACHED).exists();
     lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
         // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {
-            let is_well = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
-            let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(is_well));
+            let succeeded = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
+            let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(succeeded));
             job.weight = Weight { ended: archive::now(), bytes, inodes, failed };
             record::write_unsynced(&folder.join(RECORD), &job)?;
         }

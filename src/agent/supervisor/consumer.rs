@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::pipe::{SpliceFlags, splice};
 
-use super::spool::path_of;
+use super::spool::segment_path;
 
 /// Consumes the bytes of a stream in order.
 #[derive(Debug)]
@@ -49,32 +49,32 @@ impl Consumer {
                     return Ok(left);
                 }
             }
-            let next = match File::open(path_of(&self.stream, self.offset)) {
+            let next = match File::open(segment_path(&self.stream, self.offset)) {
                 Ok(next) => next,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
                 Err(error) => return Err(error),
             };
             if let Some((before, _)) = self.segment.replace((self.offset, next)) {
                 // If this fails, the segment is deleted with the lease's directory.
-                let _ = fs::remove_file(path_of(&self.stream, before));
+                let _ = fs::remove_file(segment_path(&self.stream, before));
             }
         }
     }
 
     /// Moves up to `max_bytes` into a pipe. Fails if the pipe is full or the filesystem does not support `splice`.
-    pub(super) fn splice(&mut self, pipe: impl AsFd, most: u64) -> io::Result<u64> {
+    pub(super) fn splice(&mut self, pipe: impl AsFd, max_bytes: u64) -> io::Result<u64> {
         let Some((begin, file)) = &self.segment else { return Ok(0) };
         let mut from = self.offset - begin;
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        let moved = splice(file, Some(&mut from), pipe, None, most, SpliceFlags::NONBLOCK)? as u64;
+        let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+        let moved = splice(file, Some(&mut from), pipe, None, max_bytes, SpliceFlags::NONBLOCK)? as u64;
         self.offset += moved;
         Ok(moved)
     }
 
     /// Returns up to `max_bytes` of the next bytes without consuming them.
-    pub(super) fn peek(&self, most: usize) -> io::Result<Vec<u8>> {
+    pub(super) fn peek(&self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let Some((begin, file)) = &self.segment else { return Ok(Vec::new()) };
-        let mut data = vec![0; most];
+        let mut data = vec![0; max_bytes];
         let count = file.read_at(&mut data, self.offset - begin)?;
         data.truncate(count);
         Ok(data)
@@ -94,9 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_taken_in_order_and_only_the_last_segment_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("in");
+    fn consumes_in_order_and_keeps_only_the_last_segment() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("in");
         let bytes: Vec<u8> = (0..100).collect();
         let mut consumer = Consumer::new(stream.clone());
         assert_eq!(consumer.available().unwrap(), 0, "nothing yet");
@@ -131,15 +131,15 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_grows_is_read_on() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("in");
+    fn keeps_reading_a_growing_segment() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("in");
         let mut consumer = Consumer::new(stream.clone());
         // A full disk may leave an empty segment.
-        File::create(path_of(&stream, 0)).unwrap();
+        File::create(segment_path(&stream, 0)).unwrap();
         assert_eq!(consumer.available().unwrap(), 0);
         for part in [&b"abc"[..], b"de"] {
-            let mut file = File::options().append(true).open(path_of(&stream, 0)).unwrap();
+            let mut file = File::options().append(true).open(segment_path(&stream, 0)).unwrap();
             io::Write::write_all(&mut file, part).unwrap();
             assert_eq!(consumer.available().unwrap(), part.len() as u64);
             assert_eq!(consumer.peek(9).unwrap(), part);

@@ -19,21 +19,21 @@ use super::SupervisorRecord;
 use crate::host::LeasePaths;
 use crate::os::{open, process};
 
-const OVER: &str = "over";
+const FINISHED_MARKER: &str = "over";
 /// The name of the reserved marker file until it is renamed.
-pub(super) const READY: &str = "over.ready";
+pub(super) const RESERVED_MARKER: &str = "over.ready";
 
 /// Writes the marker. The agent also calls this for a childless supervisor that it is about to kill.
-pub(crate) fn record_end(folder: &Path) {
-    let opened = match open::open_folder(folder, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(folder, false),
+pub(crate) fn record_end(directory: &Path) {
+    let opened = match open::open_folder(directory, true) {
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
         opened => opened,
     };
     // Without the marker, the supervisor counts as killed, which errs on the safe side.
-    let Ok(Some(folder)) = opened else { return };
-    if rustix::fs::renameat(&folder, READY, &folder, OVER).is_err() {
+    let Ok(Some(directory)) = opened else { return };
+    if rustix::fs::renameat(&directory, RESERVED_MARKER, &directory, FINISHED_MARKER).is_err() {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let _ = rustix::fs::openat(&folder, OVER, flags, Mode::RUSR | Mode::WUSR);
+        let _ = rustix::fs::openat(&directory, FINISHED_MARKER, flags, Mode::RUSR | Mode::WUSR);
     }
 }
 
@@ -44,5 +44,5 @@ pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool 
 
 /// Returns `true` if the execution's supervisor has recorded that no process was left.
 pub(super) fn is_over(lease: &LeasePaths) -> bool {
-    lease.records().join(OVER).exists()
+    lease.records().join(FINISHED_MARKER).exists()
 }

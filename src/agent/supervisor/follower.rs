@@ -14,7 +14,7 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
 use super::limits;
-use super::spool::{Chunk, path_of, segments};
+use super::spool::{Chunk, segment_path, segments};
 use crate::os::file_lock;
 use crate::os::file_lock::Lock;
 
@@ -50,13 +50,13 @@ impl Follower {
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
-            let Some(next) = self.following()? else { return Ok(None) };
+            let Some(next) = self.next_segment_offset()? else { return Ok(None) };
             // A segment stops growing once a later one exists, but it may have grown since our last read.
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
             // Lock the next segment before releasing the current one, because the writer drops segments in order.
-            if let Some(file) = locked(&path_of(&self.stream, next))? {
+            if let Some(file) = lock_segment(&segment_path(&self.stream, next))? {
                 self.offset = self.offset.max(next);
                 self.segment = Some((next, file));
             }
@@ -82,7 +82,7 @@ impl Follower {
     }
 
     /// Returns the start offset of the segment to read next.
-    fn following(&self) -> io::Result<Option<u64>> {
+    fn next_segment_offset(&self) -> io::Result<Option<u64>> {
         let segments = segments(&self.stream)?;
         Ok(match &self.segment {
             Some((current, file)) if file.metadata()?.nlink() > 0 => segments.into_iter().find(|begin| begin > current),
@@ -96,19 +96,19 @@ impl Follower {
 }
 
 /// Opens a segment and locks it against being dropped. Returns `None` if it was already dropped.
-fn locked(path: &Path) -> io::Result<Option<LockedFile>> {
+fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    file_lock::lock(&file, Lock::Shared, limits::LOCKED)?;
+    file_lock::lock(&file, Lock::Shared, limits::LOCK_TIMEOUT)?;
     let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
 /// Locks a segment exclusively, so that no reader can start following it. Returns `None` if one already is.
-pub(super) fn unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
+pub(super) fn lock_if_unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(LockedFile(file))),
@@ -144,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_waits_for_who_follows_and_all_arrives() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn writer_waits_for_the_slowest_follower() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         let (mut slow, mut fast) = (Follower::new(stream.clone(), 0), Follower::new(stream.clone(), 0));
         assert_eq!(slow.next(7).unwrap(), None, "nothing yet");
@@ -166,9 +166,9 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_is_gone_holds_up_no_writer_while_a_process_is_being_started() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn dropped_follower_unblocks_the_writer_despite_a_duplicated_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
         let mut follower = Follower::new(stream, 0);
@@ -181,9 +181,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_without_room_is_kept_for_who_follows() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn data_appended_over_the_limit_is_kept_for_followers() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
         let mut follower = Follower::new(stream, 0);
@@ -195,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_away_finds_what_it_had_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap().patient(Duration::from_secs(3600));
+    fn returning_reader_finds_its_unread_data() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
+        let mut writer = Writer::open(&stream, 10, 30).unwrap().with_reader_timeout(Duration::from_secs(3600));
         let mut next = 0;
         assert_eq!(fill(&mut writer, &mut next), 30);
         let mut back = Follower::new(stream, 5);

@@ -30,23 +30,23 @@ pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
         return Ok(true);
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let folder = match rustix::fs::open(lease.folder(), flags, Mode::empty()) {
-        Ok(folder) => File::from(folder),
+    let directory = match rustix::fs::open(lease.folder(), flags, Mode::empty()) {
+        Ok(directory) => File::from(directory),
         // The directory is gone or was replaced, so no supervisor can start there.
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ACCESS) => return Ok(true),
         Err(error) => return Err(error.into()),
     };
-    match folder.try_lock() {
+    match directory.try_lock() {
         Err(TryLockError::WouldBlock) => return Ok(false),
         locked => locked?,
     }
-    let folder = LockedFile(folder);
+    let directory = LockedFile(directory);
     // Rename a file created in advance, since the job may have filled the disk.
-    if rustix::fs::renameat(&*folder, "stop.ready", &*folder, "stop").is_ok() {
+    if rustix::fs::renameat(&*directory, "stop.ready", &*directory, "stop").is_ok() {
         return Ok(true);
     }
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    match rustix::fs::openat(&*folder, "stop", flags, Mode::RUSR | Mode::WUSR) {
+    match rustix::fs::openat(&*directory, "stop", flags, Mode::RUSR | Mode::WUSR) {
         // The job made the directory read-only or immutable, which also prevents any job from being claimed there.
         Ok(_) | Err(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Ok(true),
         Err(error) => Err(error.into()),
@@ -60,8 +60,8 @@ pub(crate) fn is_forbidden(lease: &LeasePaths) -> bool {
 
 /// Locks a lease's directory until the returned file is dropped. This blocks without a timeout, so it is only for
 /// supervisors, which the agent kills if they wait too long.
-pub(super) fn lock(folder: &Path) -> io::Result<File> {
-    let folder = File::open(folder)?;
-    rustix::fs::flock(&folder, FlockOperation::LockExclusive)?;
-    Ok(folder)
+pub(super) fn lock(directory: &Path) -> io::Result<File> {
+    let directory = File::open(directory)?;
+    rustix::fs::flock(&directory, FlockOperation::LockExclusive)?;
+    Ok(directory)
 }

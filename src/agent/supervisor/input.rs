@@ -18,15 +18,15 @@ use rustix::fs::{Mode, OFlags};
 use tokio::net::unix::pipe;
 
 use super::consumer::Consumer;
-use super::streams::{END, INPUT, READ};
+use super::streams::{INPUT_END_MARKER, INPUT_STREAM, INPUT_READ_MARKER};
 use crate::os::record;
 
 mod limits {
     /// The number of bytes per write when `splice` is unavailable. A pipe has room for either a whole page or nothing.
-    pub(super) const PIECE: usize = 4 << 10;
+    pub(super) const WRITE_CHUNK_BYTES: usize = 4 << 10;
     /// The enlarged pipe size for a job whose input fills a default pipe, so that each side waits for the other less
     /// often. An unprivileged user has 64 MiB for all its pipes.
-    pub(super) const PIPE: usize = 256 << 10;
+    pub(super) const LARGE_PIPE_BYTES: usize = 256 << 10;
 }
 
 /// The Ctrl-D character, which signals the end of input to a program that reads lines from a terminal.
@@ -34,48 +34,48 @@ const END_OF_TRANSMISSION: u8 = 4;
 
 /// The state of a job's standard input.
 pub(super) struct Input {
-    folder: PathBuf,
+    directory: PathBuf,
     pipe: Option<pipe::Sender>,
     /// Set if the input is a terminal. A terminal stays open, so the end of input is sent as a single Ctrl-D.
-    typing: Option<TypedEnd>,
+    terminal_eof: Option<TerminalEof>,
     stream: Consumer,
     /// The number of bytes known to be ready in the stream.
-    known: u64,
+    ready_bytes: u64,
     /// Whether we have already tried to enlarge the pipe.
     is_large: bool,
     /// A read handle to the pipe, opened when the write end closes, for counting the bytes that the job leaves unread.
-    rest: Option<File>,
+    read_end: Option<File>,
     /// The number of bytes that the job had read when it closed its input.
     read: Option<u64>,
     /// Whether we have recorded that the job read some input.
-    read_noted: bool,
+    is_read_recorded: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TypedEnd {
-    ToCome,
+enum TerminalEof {
+    NotYet,
     Due,
-    Typed,
+    Sent,
 }
 
 impl Input {
-    pub(super) fn new(folder: &Path) -> Self {
+    pub(super) fn new(directory: &Path) -> Self {
         Self {
-            folder: folder.to_path_buf(),
+            directory: directory.to_path_buf(),
             pipe: None,
-            typing: None,
-            stream: Consumer::new(folder.join(INPUT)),
-            known: 0,
+            terminal_eof: None,
+            stream: Consumer::new(directory.join(INPUT_STREAM)),
+            ready_bytes: 0,
             is_large: false,
-            rest: None,
+            read_end: None,
             read: None,
-            read_noted: false,
+            is_read_recorded: false,
         }
     }
 
     /// Starts sending input to the job's terminal.
-    pub(super) fn begin_typing(&mut self, terminal: pipe::Sender) {
-        (self.pipe, self.typing) = (Some(terminal), Some(TypedEnd::ToCome));
+    pub(super) fn begin_terminal(&mut self, terminal: pipe::Sender) {
+        (self.pipe, self.terminal_eof) = (Some(terminal), Some(TerminalEof::NotYet));
     }
 
     /// Starts sending input to the job through this pipe.
@@ -89,43 +89,43 @@ impl Input {
     }
 
     /// Returns `true` if the input goes to a terminal.
-    pub(super) fn is_typed(&self) -> bool {
-        self.typing.is_some()
+    pub(super) fn is_terminal_input(&self) -> bool {
+        self.terminal_eof.is_some()
     }
 
     pub(super) fn has_pending(&self) -> bool {
-        self.pipe.is_some() && (self.known > 0 || self.typing == Some(TypedEnd::Due))
+        self.pipe.is_some() && (self.ready_bytes > 0 || self.terminal_eof == Some(TerminalEof::Due))
     }
 
     /// Returns the number of bytes that the job has read.
     pub(super) fn read(&self) -> u64 {
         let given = self.stream.offset();
-        if self.typing.is_some() {
+        if self.terminal_eof.is_some() {
             // We cannot tell how much of a terminal's input was read, so count all of it.
             return given;
         }
-        let left = match (&self.pipe, &self.rest) {
+        let left = match (&self.pipe, &self.read_end) {
             (Some(pipe), _) => rustix::io::ioctl_fionread(pipe),
-            (None, Some(rest)) => rustix::io::ioctl_fionread(rest),
+            (None, Some(read_end)) => rustix::io::ioctl_fionread(read_end),
             (None, None) => Ok(0),
         };
         self.read.unwrap_or_else(|| given.saturating_sub(left.unwrap_or(0)))
     }
 
     /// Checks the stream for new data and for the end of input.
-    pub(super) fn look(&mut self) {
-        if !self.read_noted && self.read() > 0 {
+    pub(super) fn poll(&mut self) {
+        if !self.is_read_recorded && self.read() > 0 {
             // If this cannot be written, the client keeps waiting, but the job still gets its input.
-            self.read_noted = record::private(&self.folder.join(READ)).is_ok();
+            self.is_read_recorded = record::private(&self.directory.join(INPUT_READ_MARKER)).is_ok();
         }
         if self.pipe.is_none() || self.has_pending() {
             return;
         }
         // Check for the end marker first, because it is written after all the data.
-        let ended = self.folder.join(END).exists();
+        let ended = self.directory.join(INPUT_END_MARKER).exists();
         match self.stream.available() {
             Ok(0) if ended => self.end(),
-            Ok(known) => self.known = known,
+            Ok(ready_bytes) => self.ready_bytes = ready_bytes,
             Err(_) => {}
         }
     }
@@ -134,34 +134,34 @@ impl Input {
     pub(super) async fn step(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.writable().await;
-        if self.typing.is_none() {
-            match self.stream.splice(pipe, self.known) {
+        if self.terminal_eof.is_none() {
+            match self.stream.splice(pipe, self.ready_bytes) {
                 Ok(moved @ 1..) => {
-                    self.known -= moved;
-                    return self.look();
+                    self.ready_bytes -= moved;
+                    return self.poll();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !self.is_large => {
                     // A pipe that cannot be enlarged is only slower.
-                    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
+                    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::LARGE_PIPE_BYTES);
                     self.is_large = true;
                 }
                 Ok(_) | Err(_) => {}
             }
         }
         // Fall back to a write, which also tells the runtime when the pipe is full.
-        let ends = self.known == 0;
-        let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::PIECE) };
+        let ends = self.ready_bytes == 0;
+        let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::WRITE_CHUNK_BYTES) };
         let Some(piece) = piece.ok().filter(|piece| !piece.is_empty()) else {
             // The stream cannot be read right now, so check it again later.
-            self.known = 0;
+            self.ready_bytes = 0;
             return;
         };
         match pipe.try_write(&piece) {
-            Ok(_) if ends => self.typing = Some(TypedEnd::Typed),
+            Ok(_) if ends => self.terminal_eof = Some(TerminalEof::Sent),
             Ok(count) => {
                 self.stream.take(count);
-                self.known = self.known.saturating_sub(count as u64);
-                self.look();
+                self.ready_bytes = self.ready_bytes.saturating_sub(count as u64);
+                self.poll();
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => self.close(),
@@ -170,22 +170,22 @@ impl Input {
 
     /// Ends the input. The job sees EOF once it has read what is in the pipe.
     fn end(&mut self) {
-        if let Some(end) = &mut self.typing {
-            if *end == TypedEnd::ToCome {
-                *end = TypedEnd::Due;
+        if let Some(end) = &mut self.terminal_eof {
+            if *end == TerminalEof::NotYet {
+                *end = TerminalEof::Due;
             }
             return;
         }
         if let Some(pipe) = self.pipe.take() {
             let again = format!("/proc/self/fd/{}", pipe.as_raw_fd());
             let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            self.rest = rustix::fs::open(again, flags, Mode::empty()).ok().map(File::from);
+            self.read_end = rustix::fs::open(again, flags, Mode::empty()).ok().map(File::from);
         }
     }
 
     /// Closes the input because the job has stopped reading.
     pub(super) fn close(&mut self) {
         self.read = Some(self.read());
-        (self.pipe, self.rest) = (None, None);
+        (self.pipe, self.read_end) = (None, None);
     }
 }

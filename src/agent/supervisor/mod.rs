@@ -78,7 +78,7 @@ pub(crate) use forbid::{forbid, is_forbidden};
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
-pub(crate) use spec::lease_with_folders_in_a_test;
+pub(crate) use spec::write_spec_for_test;
 pub(crate) use spec::{folders, give_folders, is_prepared, path_for_others};
 pub use spool::Chunk;
 #[cfg(test)]
@@ -94,15 +94,15 @@ mod limits {
     /// size limit only slightly.
     pub(super) const OUTPUT_SEGMENTS: u64 = 8;
     /// The maximum amount of input that the job has not read yet. Beyond this, the writer must wait.
-    pub(super) const INPUT_BEHIND: u64 = 16 << 20;
+    pub(super) const MAX_UNREAD_INPUT: u64 = 16 << 20;
     /// The time allowed for a supervisor to claim its job.
-    pub(super) const START: Duration = Duration::from_secs(10);
+    pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
     /// The timeout for locking a stream. Such locks are held only briefly, unless a job takes one in its own directory.
-    pub(super) const LOCKED: Duration = Duration::from_secs(5);
+    pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
     /// The shortest interval for polling an execution's files.
-    pub(super) const LOOK_FIRST: Duration = Duration::from_millis(1);
+    pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
     /// The longest interval for polling an execution's files.
-    pub(super) const LOOK_LAST: Duration = Duration::from_millis(25);
+    pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(25);
 }
 
 /// The specification of a command to run under a lease.
@@ -261,10 +261,10 @@ async fn start_contained(
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     }
     make_fifo(&folder.join("control"))?;
-    let words = folder.join("supervisor.log");
-    let log = record::private(&words)?;
-    for made in [lease.folder().join("stop.ready"), folder.join(finished::READY)] {
-        reserve_name(&made, &words)?;
+    let log_path = folder.join("supervisor.log");
+    let log = record::private(&log_path)?;
+    for made in [lease.folder().join("stop.ready"), folder.join(finished::RESERVED_MARKER)] {
+        reserve_name(&made, &log_path)?;
     }
     failpoint::hit("agent.start.after_folder");
     // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
@@ -273,15 +273,15 @@ async fn start_contained(
     let task = HelperTask::Supervise { folder: folder.clone(), lease: lease.folder() };
     let mut command = tokio::process::Command::from(lease.roots().host().launcher().command(&task)?);
     command.env(MARK, lease.mark()).current_dir("/");
-    let (told, theirs) = io::pipe()?;
+    let (claim_pipe, theirs) = io::pipe()?;
     command.stdin(Stdio::null()).stdout(theirs).stderr(log);
     let mut supervisor = orphans::spawn(|| command.spawn(), |child| child.id())?;
     failpoint::hit("agent.start.after_spawn");
     // Drop the command to close our copy of the pipe's write end.
     drop(command);
 
-    let (mut told, mut is_told) = (pipe::Receiver::from_owned_fd(told.into())?, false);
-    let deadline = Instant::now() + limits::START;
+    let (mut claim_pipe, mut is_pipe_closed) = (pipe::Receiver::from_owned_fd(claim_pipe.into())?, false);
+    let deadline = Instant::now() + limits::START_TIMEOUT;
     loop {
         let ended = supervisor.try_wait()?;
         match settled(lease)? {
@@ -291,23 +291,23 @@ async fn start_contained(
             None => {}
         }
         if let Some(status) = ended {
-            let output = fs::read_to_string(words).unwrap_or_default();
+            let output = fs::read_to_string(log_path).unwrap_or_default();
             return Err(io::Error::other(format!("the supervisor ended ({status}): {}", output.trim())).into());
         }
         if Instant::now() > deadline {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the supervisor did not start in time").into());
         }
-        if is_told {
+        if is_pipe_closed {
             // The supervisor has exited or is about to.
-            tokio::time::sleep(limits::LOOK_FIRST).await;
+            tokio::time::sleep(limits::MIN_POLL_INTERVAL).await;
         } else {
-            is_told = tokio::time::timeout(limits::LOOK_LAST, end_of(&mut told)).await.is_ok();
+            is_pipe_closed = tokio::time::timeout(limits::MAX_POLL_INTERVAL, wait_for_eof(&mut claim_pipe)).await.is_ok();
         }
     }
 }
 
 /// Waits until the other end of a pipe is closed, discarding any data.
-async fn end_of(pipe: &mut pipe::Receiver) {
+async fn wait_for_eof(pipe: &mut pipe::Receiver) {
     let mut bytes = [0; 256];
     while matches!(pipe.read(&mut bytes).await, Ok(1..)) {}
 }
@@ -343,25 +343,25 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let folder = lease.records();
     let boot = process::boot_id()?;
     // The exit record is synced, so after a power cut it is at least in its slot.
-    let left = || record::read_slot(&folder.join("exit.json"));
+    let exit_in_slot = || record::read_slot(&folder.join("exit.json"));
     let rebooted = || {
-        Ok(left()?
+        Ok(exit_in_slot()?
             .map_or_else(|| ExecutionState::Lost { why: "the host was restarted".to_owned() }, ExecutionState::Ended))
     };
     if let Some(exit) = exit(&folder)? {
         return Ok(ExecutionState::Ended(exit));
     }
     // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
-    let is_part = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
+    let is_incomplete = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
     let record = match supervisor_record(lease) {
-        Err(error) if is_part(&error) => return rebooted(),
+        Err(error) if is_incomplete(&error) => return rebooted(),
         record => record?,
     };
     let Some(record) = record else {
         return match record::read::<Spec>(&folder.join("spec.json")) {
             Ok(Some(spec)) if spec.boot_id == boot => Ok(ExecutionState::None),
-            Ok(None) => Ok(left()?.map_or(ExecutionState::None, ExecutionState::Ended)),
-            Err(error) if !is_part(&error) => Err(error),
+            Ok(None) => Ok(exit_in_slot()?.map_or(ExecutionState::None, ExecutionState::Ended)),
+            Err(error) if !is_incomplete(&error) => Err(error),
             Ok(Some(_)) | Err(_) => rebooted(),
         };
     };
@@ -388,12 +388,12 @@ fn exit(folder: &Path) -> io::Result<Option<Exit>> {
 
 /// Starts a lease's job with a containment chosen by the test.
 #[cfg(test)]
-pub(crate) async fn start_contained_in_a_test(
+pub(crate) async fn start_contained_for_test(
     lease: &LeasePaths,
     job: &JobSpec,
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
-    spec::make_rooms(lease, &[])?;
+    spec::create_job_directories(lease, &[])?;
     start_contained(lease, job, Vec::new(), containment).await
 }
 
@@ -405,7 +405,7 @@ pub(crate) fn supervisor_record(lease: &LeasePaths) -> io::Result<Option<Supervi
 /// Sends a signal to the job's process group. Returns `false` if the job has ended or was never started.
 pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
     match u8::try_from(signal) {
-        Ok(number) if is_signal(signal) => poke(lease, number),
+        Ok(number) if is_signal(signal) => send_control(lease, number),
         Ok(_) | Err(_) => {
             Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{signal} is not the number of a signal")))
         }
@@ -418,7 +418,7 @@ pub fn is_signal(signal: i32) -> bool {
 }
 
 /// Writes a byte to the supervisor's control FIFO. Returns `false` if no supervisor is reading it.
-fn poke(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
+fn send_control(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let fifo = OpenOptions::new().write(true).custom_flags(flags).open(lease.records().join("control"));
     match fifo.and_then(|mut fifo| fifo.write_all(&[byte])) {

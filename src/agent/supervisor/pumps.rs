@@ -16,10 +16,10 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of bytes moved from a pipe to a stream at once.
-    pub(super) const CHUNK: usize = 64 << 10;
+    pub(super) const CHUNK_BYTES: usize = 64 << 10;
     /// How long a job at its output limit waits for a reader to connect. The job may have just started, or the agent
     /// may be restarting.
-    pub(super) const READER: Duration = Duration::from_secs(10);
+    pub(super) const READER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 }
 
 /// Copies data from one of the job's output pipes to a stream.
@@ -31,7 +31,7 @@ pub(super) struct Pump {
 impl Pump {
     pub(super) fn new(stream: &Path, keep: u64) -> io::Result<Self> {
         let segment = (keep / super::limits::OUTPUT_SEGMENTS).max(1);
-        let spool = spool::Writer::open(stream, segment, keep)?.patient(limits::READER);
+        let spool = spool::Writer::open(stream, segment, keep)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
         Ok(Self { pipe: None, spool })
     }
 
@@ -40,7 +40,7 @@ impl Pump {
         if self.pipe.is_none() {
             return 0;
         }
-        usize::try_from(self.spool.room()).unwrap_or(usize::MAX).min(limits::CHUNK)
+        usize::try_from(self.spool.room()).unwrap_or(usize::MAX).min(limits::CHUNK_BYTES)
     }
 
     /// Waits for data in the pipe and moves up to `room` bytes.
@@ -54,11 +54,11 @@ impl Pump {
 
     /// Moves the data that is in the pipe now. Stops after one pipe capacity, since other processes may keep writing.
     pub(super) fn drain(&mut self) {
-        let mut bytes = vec![0; limits::CHUNK];
+        let mut bytes = vec![0; limits::CHUNK_BYTES];
         let mut moved = 0;
         while let Some(pipe) = &self.pipe {
             // A terminal does not report its capacity, but it is smaller than this default.
-            let capacity = rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(limits::CHUNK);
+            let capacity = rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(limits::CHUNK_BYTES);
             if moved >= capacity {
                 return;
             }

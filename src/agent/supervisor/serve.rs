@@ -21,7 +21,7 @@ use rustix::process::WaitOptions;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::claim::{ClaimedJob, Slots, claim, say};
+use super::claim::{ClaimedJob, Slots, claim, log_line};
 use super::input::Input;
 use super::pumps::Pump;
 use super::spec::Spec;
@@ -38,16 +38,16 @@ mod limits {
     use std::time::Duration;
 
     /// The interval for checking for input without a notification, since the agent may die before it sends one.
-    pub(super) const INPUT_LOOK: Duration = Duration::from_secs(1);
+    pub(super) const INPUT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 /// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
-pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
-    let ended = claim(folder, lease).and_then(|begun| match begun {
+pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
+    let ended = claim(directory, lease).and_then(|claimed| match claimed {
         Some(ClaimedJob { spec, record, control, slots }) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 catch_ignored()?;
-                Supervisor::start((folder, lease), &spec, record, slots)?.run(control).await.map(|()| true)
+                Supervisor::start((directory, lease), &spec, record, slots)?.run(control).await.map(|()| true)
             })
         }
         None => Ok(false),
@@ -55,12 +55,12 @@ pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
     match ended {
         Ok(true) => {
             // Only at this point is no descendant left.
-            finished::record_end(folder);
+            finished::record_end(directory);
             ExitCode::SUCCESS
         }
         Ok(false) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("supervisor of {}: {error}", folder.display()));
+            log_line(&format!("supervisor of {}: {error}", directory.display()));
             ExitCode::FAILURE
         }
     }
@@ -74,7 +74,7 @@ struct Supervisor {
     /// The init process of the job's namespaces, if it has any. The job is then init's child.
     init: Option<NamespaceInit>,
     /// The job's main process inside the namespaces, with its pid as seen from here.
-    inner: Option<process::Id>,
+    namespaced_main: Option<process::Id>,
     /// Whether none of the job's processes is left in its namespaces. Init may keep running for other executions.
     childless: bool,
     out: Pump,
@@ -82,29 +82,29 @@ struct Supervisor {
     input: Input,
     slot: Slot,
     /// The job's exit status, until it has been written to disk.
-    unrecorded: Option<Exit>,
+    pending_exit: Option<Exit>,
     exited: bool,
 }
 
 impl Supervisor {
     fn start(
-        (folder, lease): (&Path, &Path),
+        (directory, lease): (&Path, &Path),
         spec: &Spec,
         mut record: SupervisorRecord,
         mut slots: Slots,
     ) -> io::Result<Self> {
         let mut this = Self {
-            folder: folder.to_path_buf(),
+            folder: directory.to_path_buf(),
             begun: Instant::now(),
             main: None,
             init: None,
-            inner: None,
+            namespaced_main: None,
             childless: false,
-            out: Pump::new(&folder.join("out"), spec.output_bytes)?,
-            err: Pump::new(&folder.join("err"), spec.output_bytes)?,
-            input: Input::new(folder),
+            out: Pump::new(&directory.join("out"), spec.output_bytes)?,
+            err: Pump::new(&directory.join("err"), spec.output_bytes)?,
+            input: Input::new(directory),
             slot: slots.exit,
-            unrecorded: None,
+            pending_exit: None,
             exited: false,
         };
         let prepare = || {
@@ -124,7 +124,7 @@ impl Supervisor {
                 this.started(started, &mut record)?;
                 // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
-                    say(&format!("cannot record the job's process in lease.json: {error}"));
+                    log_line(&format!("cannot record the job's process in lease.json: {error}"));
                 }
                 failpoint::hit("agent.supervisor.after_spawn");
             }
@@ -143,7 +143,7 @@ impl Supervisor {
             // A terminal is not a pipe, but can be read and written like one.
             self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(ours.stdout)?);
             if let Some(terminal) = ours.stdin {
-                self.input.begin_typing(pipe::Sender::from_owned_fd_unchecked(terminal)?);
+                self.input.begin_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
             }
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Supervisor {
             }
             SpawnedJob::Namespaced(init) => {
                 (record.init, record.main) = init.ids()?;
-                self.inner = record.main;
+                self.namespaced_main = record.main;
                 self.init = Some(init.serve()?);
             }
         }
@@ -175,34 +175,34 @@ impl Supervisor {
         let mut children = signal(SignalKind::child())?;
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
         let mut signals = Signals::listen()?;
-        let mut look = tokio::time::interval(limits::INPUT_LOOK);
+        let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
         // Do not catch up on ticks that were missed while the timer was not needed.
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            if self.reap()? && self.unrecorded.is_none() {
+            if self.reap()? && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
                 self.out.drain();
                 self.err.drain();
                 return Ok(());
             }
             let (out, err) = (self.out.room(), self.err.room());
-            let held = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
+            let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
                 () = self.out.step(out), if out > 0 => {}
                 () = self.err.step(err), if err > 0 => {}
                 () = self.input.step(), if self.input.has_pending() => {}
-                poked = read_byte(&mut control) => match poked {
+                control_byte = read_byte(&mut control) => match control_byte {
                     // There is new input, or a reader has made progress.
                     0 => self.input.poll(),
                     CLOSE_OUT => self.close_output(),
                     CLOSE_ERR => self.err.pipe = None,
                     RESIZE => self.resize(),
-                    number => self.pass_on(number),
+                    number => self.forward_signal(number),
                 },
-                number = signals.next() => self.pass_on(number),
+                number = signals.next() => self.forward_signal(number),
                 message = next_message(self.init.as_ref()) => self.message(&message),
-                _ = look.tick(), if held || self.input.is_open() || self.unrecorded.is_some() => {
+                _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
                     self.record();
                     self.input.poll();
                 }
@@ -215,9 +215,9 @@ impl Supervisor {
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == self.main => {
-                    self.ended(status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
+                    self.handle_job_exit(status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
                 }
-                Ok(Some((pid, _))) if self.init.as_ref().is_some_and(|init| init.pid == pid) => self.emptied(),
+                Ok(Some((pid, _))) if self.init.as_ref().is_some_and(|init| init.pid == pid) => self.handle_init_exit(),
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(self.childless),
                 Err(rustix::io::Errno::CHILD) => return Ok(self.exited),
@@ -232,14 +232,14 @@ impl Supervisor {
         self.input.close();
         self.out.drain();
         self.err.drain();
-        self.note(code, signal, String::new());
+        self.set_exit(code, signal, String::new());
         self.record();
     }
 
     /// Handles a message from the init process.
     fn message(&mut self, message: &InitMessage) {
         match message {
-            InitMessage::Ended { code, signal } => self.ended(*code, *signal),
+            InitMessage::Ended { code, signal } => self.handle_job_exit(*code, *signal),
             InitMessage::Childless => self.childless = self.exited,
             InitMessage::Started
             | InitMessage::Refused { .. }
@@ -249,50 +249,50 @@ impl Supervisor {
     }
 
     /// Handles the exit of the init process. If it had not reported the job's exit, the job counts as killed.
-    fn emptied(&mut self) {
+    fn handle_init_exit(&mut self) {
         if let Some(message) = self.init.take().and_then(|init| init.last_message()) {
             self.message(&message);
         }
         if !self.exited {
             // If init was the first process of its namespaces, the kernel has already killed the job.
-            if let Some(Err(error)) = self.inner.map(process::kill_tree) {
-                say(&format!("cannot kill the job, which may still be running: {error}"));
+            if let Some(Err(error)) = self.namespaced_main.map(process::kill_tree) {
+                log_line(&format!("cannot kill the job, which may still be running: {error}"));
             }
-            self.ended(0, rustix::process::Signal::KILL.as_raw());
+            self.handle_job_exit(0, rustix::process::Signal::KILL.as_raw());
         }
     }
 
     fn handle_spawn_error(&mut self, spec: &Spec, refused: &SpawnError) {
-        let (program, lacks) =
+        let (program, reason) =
             (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
-        let (code, words) = match refused {
+        let (code, failure) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
             SpawnError::MissingInterpreter(explanation) => (NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
             SpawnError::Command(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
-            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {lacks}: {error}")),
+            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
         };
-        self.note(i32::from(code), 0, words);
+        self.set_exit(i32::from(code), 0, failure);
     }
 
-    fn note(&mut self, code: i32, signal: i32, failure: String) {
+    fn set_exit(&mut self, code: i32, signal: i32, failure: String) {
         assert!(!self.exited, "a job ends once");
         self.exited = true;
         failpoint::hit("agent.supervisor.before_exit_record");
         let took = self.begun.elapsed();
         let (stdout_bytes, stderr_bytes) = (self.out.spool.end(), self.err.spool.end());
         let stdin_bytes = Some(self.input.read());
-        self.unrecorded = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
+        self.pending_exit = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
     }
 
     /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the
     /// meantime.
     fn record(&mut self) {
-        if let Some(exit) = &self.unrecorded {
+        if let Some(exit) = &self.pending_exit {
             match self.slot.fill(exit, true) {
-                Ok(()) => self.unrecorded = None,
-                Err(error) => say(&format!("exit.json cannot be written yet: {error}")),
+                Ok(()) => self.pending_exit = None,
+                Err(error) => log_line(&format!("exit.json cannot be written yet: {error}")),
             }
         }
     }
@@ -300,7 +300,7 @@ impl Supervisor {
     /// Closes the job's standard output. Writers get SIGPIPE, or SIGHUP on a terminal.
     fn close_output(&mut self) {
         self.out.pipe = None;
-        if self.input.is_typed() {
+        if self.input.is_terminal_input() {
             // Close the input too, since a terminal that stays open without a reader would block the command forever.
             self.input.close();
         }
@@ -308,14 +308,14 @@ impl Supervisor {
 
     fn resize(&self) {
         if let Some(terminal) = &self.out.pipe
-            && let Err(error) = terminal::adjust(terminal, &self.folder)
+            && let Err(error) = terminal::apply_requested_size(terminal, &self.folder)
         {
-            say(&format!("cannot resize the terminal: {error}"));
+            log_line(&format!("cannot resize the terminal: {error}"));
         }
     }
 
     /// Sends a signal to the job's process group.
-    fn pass_on(&mut self, number: u8) {
+    fn forward_signal(&mut self, number: u8) {
         if let Some(init) = &self.init {
             init.signal(number);
         }

@@ -17,12 +17,12 @@ use rustix::io::Errno;
 use crate::os::record;
 
 /// The space reserved for each stream, enough for the last error messages of a build.
-const BYTES: u64 = 16 << 10;
+const SPARE_BYTES: u64 = 16 << 10;
 
 /// Reserves the spare space for a stream, if the filesystem supports preallocation.
 pub(super) fn prepare(stream: &Path) -> io::Result<()> {
-    let file = record::private(&path_of(stream))?;
-    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, BYTES) {
+    let file = record::private(&spare_path(stream))?;
+    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -30,19 +30,19 @@ pub(super) fn prepare(stream: &Path) -> io::Result<()> {
 
 /// Renames the stream's spare file to `segment` and opens it. Returns `None` if it was already used.
 pub(super) fn take(stream: &Path, segment: &Path) -> Option<File> {
-    fs::rename(path_of(stream), segment).ok()?;
+    fs::rename(spare_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
 
 /// Frees the spare space if it was not used.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    match fs::remove_file(path_of(stream)) {
+    match fs::remove_file(spare_path(stream)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn path_of(stream: &Path) -> PathBuf {
+fn spare_path(stream: &Path) -> PathBuf {
     stream.with_added_extension("spare")
 }
 
@@ -55,18 +55,18 @@ mod tests {
     use crate::supervisor::spool;
 
     #[test]
-    fn the_complaint_about_a_full_disk_is_kept() {
-        let place = tempfile::tempdir().unwrap();
-        if rustix::mount::mount("tmpfs", place.path(), "tmpfs", MountFlags::empty(), c"size=1m").is_err() {
+    fn keeps_final_output_on_a_full_disk() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        if rustix::mount::mount("tmpfs", temp_dir.path(), "tmpfs", MountFlags::empty(), c"size=1m").is_err() {
             return skip("no right to mount");
         }
-        let silent = place.path().join("err");
-        let busy = place.path().join("out");
+        let silent = temp_dir.path().join("err");
+        let busy = temp_dir.path().join("out");
         prepare(&silent).unwrap();
         prepare(&busy).unwrap();
         let [mut err, mut out] = [&silent, &busy].map(|stream| spool::Writer::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");
-        io::copy(&mut io::repeat(b'x'), &mut File::create(place.path().join("filler")).unwrap()).unwrap_err();
+        io::copy(&mut io::repeat(b'x'), &mut File::create(temp_dir.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");
         // Write more than fits in the rest of the segment's last page.
         out.append(&[b'o'; 8192]);
@@ -81,7 +81,7 @@ mod tests {
             found
         };
         let (silent, busy) = (text(&silent), text(&busy));
-        rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();
+        rustix::mount::unmount(temp_dir.path(), UnmountFlags::DETACH).unwrap();
         assert_eq!(silent, b"no space left");
         assert!(busy.starts_with(b"begin oo") && busy.ends_with(b"oend") && busy.len() == 6 + 8192 + 3);
     }

@@ -32,7 +32,7 @@ use crate::sandbox::{Containment, Launcher, ProcessSpec, View, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
 
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
-const XDG: [(&str, &str); 4] = [
+const XDG_DIRECTORIES: [(&str, &str); 4] = [
     ("XDG_CACHE_HOME", ".cache"),
     ("XDG_CONFIG_HOME", ".config"),
     ("XDG_DATA_HOME", ".local/share"),
@@ -41,11 +41,11 @@ const XDG: [(&str, &str); 4] = [
 
 /// The amount of terminal output to buffer. It is small so that pressing Ctrl-C does not mean waiting for a long
 /// backlog.
-const TERMINAL_BYTES: u64 = 1 << 20;
+const TERMINAL_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// The size limit of a detached job's results, as a multiple of the usual output limit. The results are stored as
 /// output and read later.
-const RESULTS_STREAMS: u64 = 8;
+const RESULTS_LIMIT_FACTOR: u64 = 8;
 /// Extra room for results that overshoot their limit. Without it the spool would drop the start of the stream, and all would be lost.
 const RESULTS_SLACK: u64 = 2 << 20;
 
@@ -113,8 +113,8 @@ impl Spec {
     pub(super) fn process_spec(&self, lease: &Path, grouped: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
         let command = match &self.helper {
             None => self.command.clone(),
-            Some(HelperWork::Command) => words(&Launcher::again().as_job(&self.command, None)?),
-            Some(HelperWork::Copy(task)) => words(&Launcher::again().as_job(&self.command, Some(*task))?),
+            Some(HelperWork::Command) => command_line(&Launcher::again().as_job(&self.command, None)?),
+            Some(HelperWork::Copy(task)) => command_line(&Launcher::again().as_job(&self.command, Some(*task))?),
         };
         Ok(ProcessSpec {
             command,
@@ -124,16 +124,16 @@ impl Spec {
             containment: self.containment.clone(),
             terminal: self.terminal.is_some(),
             is_own: self.helper.is_some(),
-            shared: root.is_none().then(|| lease.join(NAMESPACES)),
+            shared: root.is_none().then(|| lease.join(NAMESPACES_FILE)),
             joins: root,
         })
     }
 }
 
 /// Returns the program and arguments of a helper command, which are always UTF-8.
-fn words(command: &Command) -> Vec<String> {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(|word| word.to_string_lossy().into_owned()).collect()
+fn command_line(command: &Command) -> Vec<String> {
+    let command_line = std::iter::once(command.get_program()).chain(command.get_args());
+    command_line.map(|word| word.to_string_lossy().into_owned()).collect()
 }
 
 fn output_bytes() -> u64 {
@@ -142,7 +142,7 @@ fn output_bytes() -> u64 {
 
 /// The directories and containment of a lease's first execution, which later executions share.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Rooms {
+struct SharedSetup {
     #[serde(default)]
     folders: Vec<PathBuf>,
     #[serde(default)]
@@ -150,42 +150,42 @@ struct Rooms {
 }
 
 /// The file that stores the [`SharedSetup`] if the first execution had an ID. Otherwise it is read from `spec.json`.
-const ROOMS: &str = "rooms.json";
+const SHARED_SETUP_FILE: &str = "rooms.json";
 
 /// The file in a lease's directory that identifies the namespaces that its executions share.
-const NAMESPACES: &str = "namespaces";
+const NAMESPACES_FILE: &str = "namespaces";
 
-fn rooms(lease: &LeasePaths) -> Option<Rooms> {
+fn shared_setup(lease: &LeasePaths) -> Option<SharedSetup> {
     // An unreadable record was truncated by a power cut, after which there is nothing left to share.
-    let read = |name: &str| record::read::<Rooms>(&lease.folder().join(name)).ok().flatten();
-    read(ROOMS).or_else(|| read("spec.json"))
+    let read = |name: &str| record::read::<SharedSetup>(&lease.folder().join(name)).ok().flatten();
+    read(SHARED_SETUP_FILE).or_else(|| read("spec.json"))
 }
 
 /// Returns `true` if an execution of this lease has been prepared before, in which case the job's directories may
 /// contain its files.
 pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
-    Ok(lease.folder().join(ROOMS).try_exists()? || lease.folder().join("spec.json").try_exists()?)
+    Ok(lease.folder().join(SHARED_SETUP_FILE).try_exists()? || lease.folder().join("spec.json").try_exists()?)
 }
 
 /// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
 /// this is the first.
 pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
-    if let Some(Rooms { mut containment, .. }) = rooms(lease) {
+    if let Some(SharedSetup { mut containment, .. }) = shared_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
             // cannot be joined.
-            let ways = lease.ways();
-            (view.home, view.short_paths) = (ways.home, ways.ends);
+            let paths = lease.ways();
+            (view.home, view.short_paths) = (paths.home, paths.ends);
         }
         return Ok(containment);
     }
     let containment = match root {
-        Some(root) => make_rooms_in(lease, root)?,
-        None => make_rooms(lease, folders)?,
+        Some(root) => create_job_directories_for_root(lease, root)?,
+        None => create_job_directories(lease, folders)?,
     };
     if lease.execution_id().is_some() {
-        let rooms = Rooms { folders: folders.to_vec(), containment: containment.clone() };
-        record::write_unsynced(&lease.folder().join(ROOMS), &rooms)?;
+        let shared_setup = SharedSetup { folders: folders.to_vec(), containment: containment.clone() };
+        record::write_unsynced(&lease.folder().join(SHARED_SETUP_FILE), &shared_setup)?;
     }
     Ok(containment)
 }
@@ -198,7 +198,7 @@ pub(super) fn of(
     containment: Containment,
 ) -> io::Result<Spec> {
     // Use the first execution's paths, since this one may join its view.
-    let ways = match (&containment.root, &containment.view) {
+    let paths = match (&containment.root, &containment.view) {
         (Some(_), _) => {
             let [work, home, run, tmp] = [root::WORK, root::HOME, "/run", "/tmp"].map(PathBuf::from);
             ShortPaths { work, home, run, tmp, ends: Vec::new() }
@@ -206,10 +206,10 @@ pub(super) fn of(
         (None, Some(view)) => ShortPaths::ending(view.short_paths.clone(), lease),
         (None, None) => lease.ways(),
     };
-    let mut env = environment(lease, job, &folders, &ways, containment.root.as_ref().map(|root| &root.spec))?;
+    let mut env = environment(lease, job, &folders, &paths, containment.root.as_ref().map(|root| &root.spec))?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS) {
-        let limit = output_bytes.saturating_mul(RESULTS_STREAMS);
+        let limit = output_bytes.saturating_mul(RESULTS_LIMIT_FACTOR);
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
         output_bytes = limit.saturating_add(RESULTS_SLACK);
     }
@@ -227,8 +227,8 @@ pub(super) fn of(
         input: job.input,
         merge_output: job.merge_output,
         terminal: job.terminal,
-        output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_BYTES) } else { output_bytes },
-        work: if job.folder.is_empty() { ways.work } else { ways.work.join(&job.folder) },
+        output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
+        work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
         folders,
         group: lease.group().map(|group| group.path().to_path_buf()),
         containment,
@@ -236,16 +236,16 @@ pub(super) fn of(
 }
 
 /// Returns the standard environment variables of a user session.
-fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
+fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
-    let (home, user) = (text(&ways.home)?, user_names::name_of(roots.uid()));
+    let (home, user) = (text(&paths.home)?, user_names::name_of(roots.uid()));
     let mut env: BTreeMap<String, String> = [
         ("PATH", if roots.uid().is_some() { path_for_others(&path) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
         // them.
         ("KRB5CCNAME", format!("FILE:{home}/.krb5cc")),
         ("HOME", home),
-        ("XDG_RUNTIME_DIR", text(&ways.run)?),
+        ("XDG_RUNTIME_DIR", text(&paths.run)?),
         ("LOGNAME", user.clone()),
         ("USER", user),
         ("SHELL", user_names::SHELL.to_owned()),
@@ -254,8 +254,8 @@ fn usual_environment(roots: &Roots, ways: &ShortPaths) -> io::Result<BTreeMap<St
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
-    for (name, folder) in XDG {
-        env.insert(name.to_owned(), text(&ways.home.join(folder))?);
+    for (name, folder) in XDG_DIRECTORIES {
+        env.insert(name.to_owned(), text(&paths.home.join(folder))?);
     }
     Ok(env)
 }
@@ -266,11 +266,11 @@ fn environment(
     lease: &LeasePaths,
     job: &JobSpec,
     folders: &[PathBuf],
-    ways: &ShortPaths,
+    paths: &ShortPaths,
     root: Option<&RootSpec>,
 ) -> io::Result<BTreeMap<String, String>> {
     let roots = lease.roots();
-    let mut env = root.map_or_else(|| usual_environment(roots, ways), |root| Ok(root.env.clone()))?;
+    let mut env = root.map_or_else(|| standard_environment(roots, paths), |root| Ok(root.env.clone()))?;
     if root.is_some() && job.terminal.is_none() {
         // Otherwise, packages such as tzdata wait for interactive input.
         env.insert("DEBIAN_FRONTEND".to_owned(), "noninteractive".to_owned());
@@ -285,20 +285,20 @@ fn environment(
     let given = roots.host().job_defaults().env(roots.worker()).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
     if job.terminal.is_some()
-        && let Some(name) = env.get("TERM").and_then(|name| terminal::stand_in(name, &ways.home, root))
+        && let Some(name) = env.get("TERM").and_then(|name| terminal::fallback_term(name, &paths.home, root))
     {
         env.insert("TERM".to_owned(), name.to_owned());
     }
     env.extend(roots.host().job_defaults().about(roots.worker()));
     let named: Result<Vec<String>, _> = folders.iter().map(|folder| text(folder)).collect();
-    let is_apart = root.is_some_and(|root| root.size_bytes > 0);
+    let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
     let ours = [
-        ("TMPDIR", text(&ways.tmp)?),
+        ("TMPDIR", text(&paths.tmp)?),
         ("REMUDA_WORKER", roots.worker().to_owned()),
         ("REMUDA_EPOCH", lease.epoch().to_string()),
         ("REMUDA_JOB", job.job.clone()),
-        ("REMUDA_FOLDER", text(&ways.work)?),
-        ("REMUDA_OUTCOME", if is_apart { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&ways.work))? }),
+        ("REMUDA_FOLDER", text(&paths.work)?),
+        ("REMUDA_OUTCOME", if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&paths.work))? }),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];
@@ -321,7 +321,7 @@ fn text(path: &Path) -> io::Result<String> {
 }
 
 /// Creates the job's directories and returns its containment. Safe to retry until a job has started.
-pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<Containment> {
+pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
@@ -334,25 +334,25 @@ pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<
     }
     reach::note(lease.roots())?;
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
-    for room in &own {
-        fs::create_dir_all(room)?;
-        sandbox::hand_over(room, uid)?;
+    for directory in &own {
+        fs::create_dir_all(directory)?;
+        sandbox::hand_over(directory, uid)?;
     }
     let shown = [own.to_vec(), give_folders(lease.roots(), folders, uid)?].concat();
-    let ways = lease.ways();
+    let paths = lease.ways();
     let view = host.capabilities().namespaces.then(|| View {
         hidden: host.state().to_path_buf(),
         shown,
         private: lease.folder(),
-        home: ways.home,
-        short_paths: ways.ends,
+        home: paths.home,
+        short_paths: paths.ends,
     });
     if view.is_some() {
         for (_, name) in PRIVATE {
-            let room = lease.folder().join(name);
-            fs::create_dir_all(&room)?;
+            let directory = lease.folder().join(name);
+            fs::create_dir_all(&directory)?;
             let mode = Mode::RWXU | Mode::RWXG | Mode::RWXO | Mode::SVTX;
-            rustix::fs::chmod(&room, mode)?;
+            rustix::fs::chmod(&directory, mode)?;
         }
     }
     Ok(Containment {
@@ -368,10 +368,10 @@ pub(super) fn make_rooms(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<
 }
 
 /// Creates the directories of a job with a fresh root, and returns its containment.
-fn make_rooms_in(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment> {
-    for room in [lease.work(), lease.home()] {
-        fs::create_dir_all(&room)?;
-        sandbox::hand_over(&room, Some(root.spec.ids))?;
+fn create_job_directories_for_root(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment> {
+    for directory in [lease.work(), lease.home()] {
+        fs::create_dir_all(&directory)?;
+        sandbox::hand_over(&directory, Some(root.spec.ids))?;
     }
     // As in a container, the job's other users, such as a database's, can read the project. Host users cannot get past
     // the lease's directory.
@@ -383,22 +383,22 @@ fn make_rooms_in(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment>
 
 /// Gives the extra directories to a job's user, and returns those that exist.
 pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
-    let mut there = Vec::new();
+    let mut existing = Vec::new();
     for folder in folders {
-        if further(folder, uid, roots.host().capabilities().openat2)? {
-            there.push(folder.clone());
+        if give_extra_directory(folder, uid, roots.host().capabilities().openat2)? {
+            existing.push(folder.clone());
         }
     }
-    Ok(there)
+    Ok(existing)
 }
 
 /// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
 /// directory does not exist.
-fn further(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
+fn give_extra_directory(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(folder.is_dir()) };
-    let (above, name) = (folder.parent().unwrap_or(Path::new("/")), folder.file_name().unwrap_or(OsStr::new(".")));
-    let Some(above) = open::open_folder(above, openat2)? else { return Ok(false) };
-    match rustix::fs::mkdirat(above.as_fd(), name, Mode::RWXU) {
+    let (parent, name) = (folder.parent().unwrap_or(Path::new("/")), folder.file_name().unwrap_or(OsStr::new(".")));
+    let Some(parent) = open::open_folder(parent, openat2)? else { return Ok(false) };
+    match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
@@ -413,12 +413,12 @@ fn further(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
 /// Returns the extra directories that a lease's job was given. The list is empty if nothing was started or the record
 /// cannot be read.
 pub(crate) fn folders(lease: &LeasePaths) -> Vec<PathBuf> {
-    rooms(lease).map(|rooms| rooms.folders).unwrap_or_default()
+    shared_setup(lease).map(|shared_setup| shared_setup.folders).unwrap_or_default()
 }
 
 /// Writes the spec of a job with these extra directories, without starting it.
 #[cfg(test)]
-pub(crate) fn lease_with_folders_in_a_test(lease: &LeasePaths, folders: &[&str]) {
+pub(crate) fn write_spec_for_test(lease: &LeasePaths, folders: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();
     let folders = folders.iter().map(PathBuf::from).collect();
     let spec = of(lease, &JobSpec::default(), folders, Containment::default()).unwrap();
@@ -432,12 +432,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_path_leads_only_where_others_may_go() {
-        let place = tempfile::tempdir().unwrap();
-        let [open, closed] = ["open", "closed"].map(|name| place.path().join(name).join("bin"));
+    fn search_path_omits_directories_that_other_users_cannot_enter() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [open, closed] = ["open", "closed"].map(|name| temp_dir.path().join(name).join("bin"));
         fs::create_dir_all(&open).unwrap();
         fs::create_dir_all(&closed).unwrap();
-        fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         fs::set_permissions(closed.parent().unwrap(), fs::Permissions::from_mode(0o700)).unwrap();
         let path = format!("{}:{}:/usr/bin:/not/there", closed.display(), open.display());
         assert_eq!(path_for_others(&path), format!("{}:/usr/bin:/not/there", open.display()));

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use super::follower::unfollowed;
+use super::follower::lock_if_unfollowed;
 use super::spare;
 
 /// A contiguous run of bytes from a stream.
@@ -45,7 +45,7 @@ pub(crate) struct Writer {
     /// Whether room has been made for the next segment. This stays true, since only this writer adds segments.
     has_room: bool,
     /// How long to wait for a reader to connect before dropping unread data.
-    patience: Duration,
+    reader_timeout: Duration,
     /// The time at which we first noticed that no reader was following.
     unread_since: Option<Instant>,
 }
@@ -54,7 +54,7 @@ impl Writer {
     /// Opens a stream for appending. No file is created until there is data to write.
     pub(crate) fn open(stream: &Path, segment: u64, limit: u64) -> io::Result<Self> {
         let end = end(stream)?;
-        let (stream, patience) = (stream.to_path_buf(), Duration::ZERO);
+        let (stream, reader_timeout) = (stream.to_path_buf(), Duration::ZERO);
         Ok(Self {
             stream,
             current: None,
@@ -63,14 +63,14 @@ impl Writer {
             segment,
             limit,
             has_room: false,
-            patience,
+            reader_timeout,
             unread_since: None,
         })
     }
 
     /// Makes the writer wait up to `reader_timeout` for a reader to connect before it drops data.
-    pub(crate) fn patient(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub(crate) fn with_reader_timeout(self, reader_timeout: Duration) -> Self {
+        Self { reader_timeout, ..self }
     }
 
     /// Returns the total number of bytes appended so far.
@@ -119,10 +119,10 @@ impl Writer {
 
     /// Writes the part of `data` that did not fit on the disk to the reserved spare space, if that is still unused.
     fn put_in_spare(&mut self, data: &[u8]) -> Option<File> {
-        let there = fs::metadata(path_of(&self.stream, self.begin)).map_or(0, |segment| segment.len());
-        let begin = (self.begin + there).max(self.end);
+        let on_disk = fs::metadata(segment_path(&self.stream, self.begin)).map_or(0, |segment| segment.len());
+        let begin = (self.begin + on_disk).max(self.end);
         let rest = data.get(usize::try_from(begin - self.end).ok()?..)?;
-        let mut file = spare::take(&self.stream, &path_of(&self.stream, begin))?;
+        let mut file = spare::take(&self.stream, &segment_path(&self.stream, begin))?;
         (self.begin, self.has_room) = (begin, false);
         file.write_all(rest).ok()?;
         Some(file)
@@ -142,12 +142,12 @@ impl Writer {
         let keep = (self.limit / self.segment).max(1);
         let surplus = (segments.len() as u64 + 1).saturating_sub(keep);
         for (index, begin) in segments.iter().enumerate().take(usize::try_from(surplus).unwrap_or(usize::MAX)) {
-            let path = path_of(&self.stream, *begin);
-            let Some(_locked) = unfollowed(&path)? else {
+            let path = segment_path(&self.stream, *begin);
+            let Some(_locked) = lock_if_unfollowed(&path)? else {
                 self.unread_since = None;
                 return Ok(false);
             };
-            if self.awaits_a_reader(&segments[index + 1..]) {
+            if self.should_wait_for_reader(&segments[index + 1..]) {
                 return Ok(false);
             }
             fs::remove_file(path)?;
@@ -158,13 +158,13 @@ impl Writer {
 
     /// Returns `true` if the oldest segment should be kept for a reader that may still connect: nobody follows the
     /// `later` segments, and the timeout has not passed.
-    fn awaits_a_reader(&mut self, later: &[u64]) -> bool {
-        let followed = |begin: &u64| matches!(unfollowed(&path_of(&self.stream, *begin)), Ok(None));
+    fn should_wait_for_reader(&mut self, later: &[u64]) -> bool {
+        let followed = |begin: &u64| matches!(lock_if_unfollowed(&segment_path(&self.stream, *begin)), Ok(None));
         if later.iter().any(followed) {
             self.unread_since = None;
             return false;
         }
-        self.unread_since.get_or_insert_with(Instant::now).elapsed() < self.patience
+        self.unread_since.get_or_insert_with(Instant::now).elapsed() < self.reader_timeout
     }
 }
 
@@ -186,7 +186,7 @@ pub(super) fn add(stream: &Path, end: u64, data: &[u8]) -> usize {
 }
 
 fn open_segment(stream: &Path, begin: u64) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(0o600).open(path_of(stream, begin))
+    OpenOptions::new().create(true).append(true).mode(0o600).open(segment_path(stream, begin))
 }
 
 /// Returns the stream's end offset, according to the segments on disk.
@@ -199,7 +199,7 @@ pub(super) fn extent(stream: &Path) -> io::Result<Range<u64>> {
     loop {
         let segments = segments(stream)?;
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(0..0) };
-        match fs::metadata(path_of(stream, *last)) {
+        match fs::metadata(segment_path(stream, *last)) {
             Ok(found) => return Ok(*first..last + found.len()),
             // The segment was removed after we listed it, for example by a client that has read everything.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -217,15 +217,15 @@ pub(crate) fn read(stream: &Path, offset: u64, max: usize) -> io::Result<Option<
 
 /// Deletes all segments of a stream that is no longer being written. Concurrent calls are safe.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    segments(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(path_of(stream, begin)) {
+    segments(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(segment_path(stream, begin)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     })
 }
 
 pub(super) fn segments(stream: &Path) -> io::Result<Vec<u64>> {
-    let (Some(folder), Some(name)) = (stream.parent(), stream.file_name()) else { return Ok(Vec::new()) };
-    let entries = match fs::read_dir(folder) {
+    let (Some(directory), Some(name)) = (stream.parent(), stream.file_name()) else { return Ok(Vec::new()) };
+    let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -239,7 +239,7 @@ pub(super) fn segments(stream: &Path) -> io::Result<Vec<u64>> {
     Ok(begins)
 }
 
-pub(super) fn path_of(stream: &Path, begin: u64) -> PathBuf {
+pub(super) fn segment_path(stream: &Path, begin: u64) -> PathBuf {
     let mut path = stream.as_os_str().to_owned();
     path.push(format!(".{begin:020}"));
     path.into()
@@ -259,9 +259,9 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_bytes_go_first_and_offsets_stay() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn drops_the_oldest_bytes_and_keeps_offsets() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let bytes: Vec<u8> = (0..100).collect();
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         for part in bytes.chunks(9) {
@@ -278,9 +278,9 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_goes_on_where_the_last_one_ended() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn reopened_writer_continues_at_the_end() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         Writer::open(&stream, 10, 1000).unwrap().append(b"hello ");
         Writer::open(&stream, 10, 1000).unwrap().append(b"world, again");
         let text: Vec<u8> = all(&stream, 0).into_iter().flat_map(|chunk| chunk.data).collect();
@@ -289,14 +289,14 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_writer_does_not_look_at_its_folder_again_and_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn idle_writer_does_not_rescan_its_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 20).unwrap();
         assert_eq!(writer.room(), 10);
         // If the writer listed the directory, it would find too many segments and drop some.
         for begin in 0..5 {
-            fs::write(path_of(&stream, begin), "x").unwrap();
+            fs::write(segment_path(&stream, begin), "x").unwrap();
         }
         assert_eq!(writer.room(), 10);
         assert_eq!(segments(&stream).unwrap().len(), 5);
@@ -306,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_can_be_removed_by_several_at_once_while_others_ask_for_its_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn concurrent_removal_does_not_break_extent() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         for _ in 0..50 {
             let mut writer = Writer::open(&stream, 1, 1000).unwrap();
             writer.append(&[7; 20]);
@@ -324,15 +324,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_is_a_gap() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("s/out");
-        fs::create_dir(folder.path().join("s")).unwrap();
+    fn failed_write_leaves_a_gap() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("s/out");
+        fs::create_dir(directory.path().join("s")).unwrap();
         let mut writer = Writer::open(&stream, 10, 100).unwrap();
         writer.append(b"abc");
-        fs::rename(folder.path().join("s"), folder.path().join("away")).unwrap();
+        fs::rename(directory.path().join("s"), directory.path().join("away")).unwrap();
         writer.append(b"0123456789ABC");
-        fs::rename(folder.path().join("away"), folder.path().join("s")).unwrap();
+        fs::rename(directory.path().join("away"), directory.path().join("s")).unwrap();
         writer.append(b"xyz");
         assert_eq!(writer.end(), 19);
         let chunks = all(&stream, 0);

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 
 use super::follower::Follower;
 use super::spool::Chunk;
-use super::{finished, limits, poke, spool, supervisor_record};
+use super::{finished, limits, send_control, spool, supervisor_record};
 use crate::host::LeasePaths;
 use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
 const SIGPIPE: u8 = 13;
 /// The file name prefix of the input stream.
-pub(super) const INPUT: &str = "in";
+pub(super) const INPUT_STREAM: &str = "in";
 /// The marker file which signals that no more input will be written.
-pub(super) const END: &str = "in.end";
+pub(super) const INPUT_END_MARKER: &str = "in.end";
 /// The marker file which signals that the job has read some input.
-pub(super) const READ: &str = "in.read";
+pub(super) const INPUT_READ_MARKER: &str = "in.read";
 
 /// One of a job's output streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Reader {
         let chunk = self.follower.next(max)?;
         if before.is_some() && before != self.follower.segment() {
             // Wake the supervisor, since the job may be waiting for the space that we just freed.
-            poke(&self.lease, 0)?;
+            send_control(&self.lease, 0)?;
         }
         Ok(chunk)
     }
@@ -68,8 +68,8 @@ pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
         Stream::Stderr => CLOSE_ERR,
     };
     // A supervisor from an older release can only forward signals.
-    let closes = supervisor_record(lease)?.is_some_and(|record| record.minds_ends);
-    poke(lease, if closes { byte } else { SIGPIPE })?;
+    let supports_close = supervisor_record(lease)?.is_some_and(|record| record.minds_ends);
+    send_control(lease, if supports_close { byte } else { SIGPIPE })?;
     Ok(())
 }
 
@@ -78,47 +78,47 @@ pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
 /// Returns the total number of bytes accepted so far. This is less than `offset + data.len()` if the job is too far
 /// behind, or if bytes before `offset` are missing.
 pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> io::Result<u64> {
-    let stream = lease.records().join(INPUT);
+    let stream = lease.records().join(INPUT_STREAM);
     // Allow one writer at a time, so that a retried call sees what the previous one appended.
     let lock = record::private(&lease.records().join("in.lock"))?;
-    file_lock::lock(&lock, Lock::Exclusive, limits::LOCKED)?;
-    let there = spool::extent(&stream)?;
-    let known = usize::try_from(there.end.saturating_sub(offset)).unwrap_or(usize::MAX);
+    file_lock::lock(&lock, Lock::Exclusive, limits::LOCK_TIMEOUT)?;
+    let extent = spool::extent(&stream)?;
+    let known = usize::try_from(extent.end.saturating_sub(offset)).unwrap_or(usize::MAX);
     let fresh = data.get(known..).unwrap_or_default();
-    let mut accepted = there.end;
+    let mut accepted = extent.end;
     // Do not wake the supervisor when there is no room, because clients poll for that. An empty write asks whether the
     // job has read anything, which the supervisor records when woken.
-    let mut wakes = fresh.is_empty();
-    if offset <= there.end && !input_has_ended(lease)? {
-        let room = (there.start + limits::INPUT_BEHIND).saturating_sub(there.end);
+    let mut should_wake = fresh.is_empty();
+    if offset <= extent.end && !input_has_ended(lease)? {
+        let room = (extent.start + limits::MAX_UNREAD_INPUT).saturating_sub(extent.end);
         let fits = usize::try_from(room).unwrap_or(usize::MAX).min(fresh.len());
         // Wake it even if the disk is full, so that it deletes the input that the job has read.
-        wakes |= fits > 0;
-        let taken = spool::add(&stream, there.end, &fresh[..fits]);
+        should_wake |= fits > 0;
+        let taken = spool::add(&stream, extent.end, &fresh[..fits]);
         accepted += taken as u64;
         // Only mark the end if all data was written, or the job would mistake partial input for all of it.
         if end && taken == fresh.len() {
-            record::private(&lease.records().join(END))?;
+            record::private(&lease.records().join(INPUT_END_MARKER))?;
         }
         if taken > 0 && finished::is_over(lease) {
             // Nothing will read this input, and the rest of the stream may already have been deleted.
             spool::remove(&stream)?;
         }
     }
-    if wakes {
-        poke(lease, 0)?;
+    if should_wake {
+        send_control(lease, 0)?;
     }
     Ok(accepted)
 }
 
 /// Returns `true` if the job's input has been closed.
 pub fn input_has_ended(lease: &LeasePaths) -> io::Result<bool> {
-    lease.records().join(END).try_exists()
+    lease.records().join(INPUT_END_MARKER).try_exists()
 }
 
 /// Returns whether the job has read any input, or `None` if its supervisor does not report that.
 pub fn has_read_input(lease: &LeasePaths) -> io::Result<Option<bool>> {
-    if lease.records().join(READ).try_exists()? {
+    if lease.records().join(INPUT_READ_MARKER).try_exists()? {
         return Ok(Some(true));
     }
     Ok(supervisor_record(lease)?.filter(|record| record.minds_ends).map(|_| false))

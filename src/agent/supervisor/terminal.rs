@@ -13,7 +13,7 @@ use rustix::termios::{InputModes, OptionalActions, Winsize};
 use serde::{Deserialize, Serialize};
 
 use super::spec::Spec;
-use super::{poke, signal};
+use super::{send_control, signal};
 use crate::host::LeasePaths;
 use crate::os::process::Id;
 use crate::os::record;
@@ -21,10 +21,10 @@ use crate::sandbox::JobPipes;
 use crate::sandbox::root::{BASE, PREPARED, RootPlace, RootSpec};
 
 /// The file in an execution's directory that holds the requested terminal size.
-const SIZE: &str = "size.json";
+const SIZE_FILE: &str = "size.json";
 
 /// The directories of a system's terminfo database.
-const DESCRIPTIONS: [&str; 4] = ["/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo", "/usr/lib/terminfo"];
+const TERMINFO_DIRECTORIES: [&str; 4] = ["/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo", "/usr/lib/terminfo"];
 
 /// The control byte that tells a supervisor that a new terminal size was written.
 pub(super) const RESIZE: u8 = 0xf3;
@@ -62,25 +62,25 @@ pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes
 /// `vim` reject unknown terminals, and almost all modern ones are compatible with xterm.
 ///
 /// Returns `None` if the terminal is known, even if only in the user's `home`, or if no substitute is known either.
-pub(super) fn stand_in(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
-    let folders: Vec<_> = match root {
+pub(super) fn fallback_term(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
+    let directories: Vec<_> = match root {
         Some(root) => {
             let layers = [BASE, PREPARED].map(|layer| root.template.join(layer));
-            layers.iter().flat_map(|layer| DESCRIPTIONS.map(|folder| layer.join(&folder[1..]))).collect()
+            layers.iter().flat_map(|layer| TERMINFO_DIRECTORIES.map(|directory| layer.join(&directory[1..]))).collect()
         }
-        None => DESCRIPTIONS.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect(),
+        None => TERMINFO_DIRECTORIES.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect(),
     };
-    stand_in_among(name, &folders)
+    fallback_term_in(name, &directories)
 }
 
-fn stand_in_among(name: &str, folders: &[PathBuf]) -> Option<&'static str> {
+fn fallback_term_in(name: &str, directories: &[PathBuf]) -> Option<&'static str> {
     let is_described = |name: &str| {
         let Some(first) = name.chars().next() else { return false };
-        folders.iter().any(|folder| folder.join(first.to_string()).join(name).exists())
+        directories.iter().any(|directory| directory.join(first.to_string()).join(name).exists())
     };
-    let of_a_multiplexer = ["tmux", "screen"].iter().any(|kind| name.starts_with(kind));
-    let alike = if of_a_multiplexer { ["screen-256color", "screen"] } else { ["xterm-256color", "xterm"] };
-    if is_described(name) { None } else { alike.into_iter().find(|other| is_described(other)) }
+    let is_multiplexer = ["tmux", "screen"].iter().any(|kind| name.starts_with(kind));
+    let candidates = if is_multiplexer { ["screen-256color", "screen"] } else { ["xterm-256color", "xterm"] };
+    if is_described(name) { None } else { candidates.into_iter().find(|other| is_described(other)) }
 }
 
 fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
@@ -89,8 +89,8 @@ fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
 }
 
 /// Resizes the terminal to the most recently requested size.
-pub(super) fn adjust(terminal: impl AsFd, folder: &Path) -> io::Result<()> {
-    match record::read(&folder.join(SIZE))? {
+pub(super) fn apply_requested_size(terminal: impl AsFd, directory: &Path) -> io::Result<()> {
+    match record::read(&directory.join(SIZE_FILE))? {
         Some(size) => resize(terminal, size),
         None => Ok(()),
     }
@@ -98,8 +98,8 @@ pub(super) fn adjust(terminal: impl AsFd, folder: &Path) -> io::Result<()> {
 
 /// Requests a new size for an execution's terminal. Does nothing if the execution has ended.
 pub fn resize_terminal(lease: &LeasePaths, size: TerminalSize) -> io::Result<()> {
-    record::write_unsynced(&lease.records().join(SIZE), &size)?;
-    poke(lease, RESIZE).map(drop)
+    record::write_unsynced(&lease.records().join(SIZE_FILE), &size)?;
+    send_control(lease, RESIZE).map(drop)
 }
 
 /// Sends SIGHUP to an execution's command if it has a terminal, because an interactive shell ignores SIGTERM.
@@ -116,12 +116,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_that_the_host_does_not_know_is_called_by_one_like_it() {
-        let place = tempfile::tempdir().unwrap();
-        let folders = ["system", "own"].map(|name| place.path().join(name));
-        assert_eq!(stand_in_among("xterm-kitty", &folders), None, "nothing is described");
+    fn unknown_terminal_falls_back_to_a_compatible_one() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directories = ["system", "own"].map(|name| temp_dir.path().join(name));
+        assert_eq!(fallback_term_in("xterm-kitty", &directories), None, "nothing is described");
         for described in ["system/x/xterm", "system/x/xterm-256color", "system/s/screen", "own/f/foot"] {
-            let file = place.path().join(described);
+            let file = temp_dir.path().join(described);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, "").unwrap();
         }
@@ -133,7 +133,7 @@ mod tests {
             ("foot", None),
             ("xterm", None),
         ] {
-            assert_eq!(stand_in_among(name, &folders), other, "{name}");
+            assert_eq!(fallback_term_in(name, &directories), other, "{name}");
         }
     }
 }

@@ -117,7 +117,7 @@ async fn input_is_pushed_back_while_the_job_is_behind() {
     for _ in 0..20 {
         accepted = write_input(&lease, accepted, &data, false).unwrap();
     }
-    assert_eq!(accepted, limits::INPUT_BEHIND);
+    assert_eq!(accepted, limits::MAX_UNREAD_INPUT);
     fs::write(lease.work().join("go"), "").unwrap();
     let total = 40 << 20;
     until("all input accepted", || {
@@ -370,7 +370,7 @@ fn a_supervisor_is_not_woken_by_input_that_there_is_no_room_for() {
         let mut bytes = Vec::new();
         control.read_to_end(&mut bytes).unwrap()
     };
-    let behind = limits::INPUT_BEHIND;
+    let behind = limits::MAX_UNREAD_INPUT;
     assert_eq!(wakes(0, &vec![b'x'; usize::try_from(behind).unwrap()]), 1, "there is something to read");
     assert_eq!((wakes(behind, b"more"), wakes(behind + 1, b"later")), (0, 0));
     assert_eq!(wakes(0, b""), 1, "whether the job has read anything is asked");
