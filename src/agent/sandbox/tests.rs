@@ -1,4 +1,5 @@
-//! Contained jobs under real supervisors: what they see, may and leave; and each way round for a host that lacks something.
+//! Tests contained jobs under real supervisors: what they can see, do and leave behind, and the fallbacks on hosts that
+//! lack a feature.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -21,7 +22,8 @@ fn capabilities(bench: &Bench) -> &Capabilities {
     bench.roots.host().capabilities()
 }
 
-/// A host with all of the containment; none where the host cannot, which in CI as root must not be.
+/// Returns a test host with full containment. Returns `None` if that is unsupported, which is an error in CI when
+/// running as root.
 fn contained() -> Option<Bench> {
     let bench = Bench::without(&[]);
     let found = capabilities(&bench);
@@ -32,7 +34,8 @@ fn contained() -> Option<Bench> {
     None
 }
 
-/// A host where jobs have a user of their own and no namespaces. Its folder is one that every user may pass through.
+/// Returns a test host on which jobs have a dedicated user but no namespaces. Every user may traverse its state
+/// directory.
 fn owned() -> Option<Bench> {
     let bench = Bench::in_open_folder(&["namespaces"]);
     if capabilities(&bench).own_uid {
@@ -50,7 +53,7 @@ fn output(lease: &LeasePaths) -> String {
     String::from_utf8(text).unwrap()
 }
 
-/// What a job of this script prints; it must end well.
+/// Runs a script as a job, asserts that it succeeds, and returns its output.
 async fn said(bench: &Bench, epoch: u64, script: &str) -> String {
     let lease = bench.start(epoch, script).await;
     let exit = ended(&lease).await;
@@ -58,7 +61,7 @@ async fn said(bench: &Bench, epoch: u64, script: &str) -> String {
     output(&lease)
 }
 
-/// Processes whose environment has this mark.
+/// Returns the live processes that have this lease's mark in their environment.
 fn marked(lease: &LeasePaths) -> Vec<process::Process> {
     let entry = format!("{}={}", crate::host::MARK, lease.mark());
     let marked = |pid| matches!(process::environment_entry(pid, entry.as_bytes()), Ok(Some(_)));
@@ -89,7 +92,7 @@ async fn a_job_sees_its_own_processes_and_its_own_shared_places() {
     let lines: Vec<&str> = printed.lines().collect();
     let [x, y, z, count, pid, net, dev, work] = lines[..] else { panic!("{printed}") };
     assert_eq!([x, y, z, net, dev], ["x", "x", "x", "net", "dev"], "{printed}");
-    // The first process may have threads, which have numbers too.
+    // The init process may have threads, which use up pids too.
     assert!(count.parse::<u32>().unwrap() < 8 && pid.parse::<u32>().unwrap() < 8, "{printed}");
     assert_eq!(Path::new(work), bench.roots.lease(7).ways().work);
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
@@ -100,7 +103,7 @@ async fn a_job_sees_its_own_processes_and_its_own_shared_places() {
     assert!(!bench.roots.lease(7).folder().exists());
 }
 
-/// Programs resolve links in TMPDIR before they make a socket there.
+/// Programs resolve symlinks in TMPDIR before they create a socket there.
 #[tokio::test]
 async fn short_paths_stay_short_when_they_are_resolved() {
     let Some(bench) = contained() else { return };
@@ -113,7 +116,7 @@ async fn short_paths_stay_short_when_they_are_resolved() {
     }
 }
 
-/// Compilers write them into what they make.
+/// The paths must be stable because compilers embed them in their output.
 #[tokio::test]
 async fn a_job_finds_its_folders_where_every_other_does() {
     let Some(bench) = contained() else { return };
@@ -122,12 +125,12 @@ async fn a_job_finds_its_folders_where_every_other_does() {
     assert_eq!(said(&bench, 8, places).await, first);
     let own = bench.roots.lease(9);
     let own = [own.work(), own.home(), own.tmp(), own.run()].map(|folder| folder.display().to_string());
-    // The folders' own paths lead there as well, for programs that have them from elsewhere.
+    // The real paths work too, for programs that learned them elsewhere.
     let same = first.lines().zip(&own).map(|(one, other)| format!("[ {one} -ef {other} ] && echo same\n"));
     assert_eq!(said(&bench, 9, &same.collect::<String>()).await, "same\n".repeat(4));
 }
 
-/// It looks for them on the host.
+/// A daemon resolves the job's paths on the host.
 #[tokio::test]
 async fn a_job_that_may_ask_a_daemon_has_paths_that_the_daemon_finds() {
     if contained().is_none() {
@@ -157,7 +160,8 @@ async fn a_job_has_a_name_and_the_host_knows_nothing_of_it() {
 
 #[tokio::test]
 async fn a_job_cannot_reach_the_agents_own_files() {
-    // One where nothing but a cover of its own hides the agent's folder, below one that others may not enter.
+    // Also test an agent directory that needs its own tmpfs to hide it, below a directory that other users may not
+    // enter.
     let closed = tempfile::tempdir_in("/run").ok().filter(|_| contained().is_some());
     let elsewhere = closed.as_ref().map(|closed| {
         fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
@@ -224,7 +228,7 @@ async fn ends_are_told_as_they_are() {
         let exit = ended(&lease).await;
         assert_eq!((exit.code, exit.signal), (code, signal), "{script}");
     }
-    // From outside: through the supervisor, and through the lease.
+    // Send signals from outside, both through the lease and directly to the supervisor.
     for (epoch, by_lease) in [(11, true), (12, false)] {
         let lease = bench.start(epoch, "trap 'echo heard; exit 5' HUP; echo begun; while :; do sleep 0.01; done").await;
         until("its begin", || output(&lease) == "begun\n").await;
@@ -251,7 +255,7 @@ async fn ends_are_told_as_they_are() {
 async fn what_cannot_be_contained_is_not_run() {
     let Some(bench) = contained() else { return };
     let lease = bench.roots.lease(7);
-    // A folder of the view is taken away between the agent's preparations and the supervisor's.
+    // Remove one of the view's directories after the agent has prepared it but before the supervisor uses it.
     let guarded = bench.outside.join("guarded");
     fs::create_dir(&guarded).unwrap();
     let missing = bench.outside.join("missing");
@@ -282,7 +286,7 @@ async fn nothing_of_a_namespace_outlives_its_first_process_or_its_supervisor() {
     for (epoch, kill_supervisor) in [(7, true), (8, false)] {
         let lease = bench.start(epoch, script).await;
         until("all of it", || marked(&lease).iter().filter(|process| process.name == b"sleep").count() == 2).await;
-        // The job may be quicker than its supervisor's record of it.
+        // The job may start before its supervisor has recorded it.
         let taken = || supervisor::supervisor_record(&lease).unwrap().unwrap();
         until("the first process to be on record", || taken().init.is_some()).await;
         let taken = taken();
@@ -314,7 +318,7 @@ async fn a_daemon_in_a_namespace_is_stopped_without_a_stray() {
 
 #[tokio::test]
 async fn a_job_that_is_root_cannot_mount_into_the_host() {
-    // Mounts below appear in every namespace that has this one, unless they are kept from that.
+    // Use a shared mount, whose submounts propagate to every namespace unless the sandbox prevents it.
     let place = tempfile::tempdir().unwrap();
     if rustix::mount::mount_bind(place.path(), place.path()).is_err() {
         return skip("no right to mount");
@@ -391,12 +395,13 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
     let Some(bench) = owned() else { return };
     use std::os::unix::process::CommandExt;
     let uid = bench.roots.uid().unwrap();
-    // Not below the supervisor, not in the group, without a mark, elsewhere: as if a cron job of the user's had run.
+    // Start a process like one of the user's cron jobs: outside the supervisor's tree, cgroup and directories, and
+    // without a mark.
     let mut elsewhere = std::process::Command::new("sleep");
     let mut child = elsewhere.arg("1000").env_clear().uid(uid).gid(uid).current_dir("/").spawn().unwrap();
     let pid = i32::try_from(child.id()).unwrap();
     until("its user", || process::has_user(pid, uid).unwrap()).await;
-    // While a newer lease is there it may be that one's.
+    // While a newer lease exists, the process may belong to it.
     fs::create_dir_all(bench.roots.lease(9).folder()).unwrap();
     let scope = |end| processes::Scope { roots: bench.roots.clone(), tokens: 0..=end };
     assert!(scope(8).everyone().unwrap().processes.is_empty());
@@ -414,7 +419,7 @@ async fn a_mark_of_another_workers_user_proves_nothing() {
     use std::os::unix::process::CommandExt;
     let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     let uid = other.uid().unwrap();
-    // What a job of the other worker's can start, to keep this one's cleaning from its end.
+    // The other worker's job could forge this mark to keep this worker's cleaning from finishing.
     let mut sleeper = std::process::Command::new("sleep");
     sleeper.arg("1000").env(crate::host::MARK, bench.roots.lease(7).mark()).uid(uid).gid(uid).current_dir("/");
     let mut child = sleeper.spawn().unwrap();
@@ -429,7 +434,8 @@ async fn a_mark_of_another_workers_user_proves_nothing() {
     assert_eq!(found, [0, 1]);
 }
 
-/// Processes that each live for a moment, and start the next: in no list for long enough to be read. By their group.
+/// A chain of short-lived processes that each fork the next, too quickly to be caught in a listing. Holds their process
+/// group.
 struct Chain(rustix::process::Pid);
 
 impl Chain {
@@ -439,7 +445,7 @@ impl Chain {
         chain.args(["-e", "while (1) { my $p = fork; exit if $p }"]).env_clear().current_dir("/");
         let mut first = chain.uid(uid).gid(uid).process_group(0).spawn().unwrap();
         let group = rustix::process::Pid::from_child(&first);
-        // It ends at once, and its group goes on without it.
+        // The first process exits immediately, but its group continues.
         first.wait().unwrap();
         Self(group)
     }
@@ -474,7 +480,7 @@ async fn a_chain_of_the_workers_own_user_is_ended() {
     assert!(chain.goes_on());
     let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-    // The kernel shows processes that ended until their parent collects them.
+    // Exited processes remain visible until their parent reaps them.
     until("the chain's end", || !chain.goes_on()).await;
 }
 
@@ -484,7 +490,7 @@ async fn what_a_job_gives_the_kernel_to_keep_is_not_there_for_the_next() {
     for bench in [owned(), contained()].into_iter().flatten() {
         let perl = |code: &str| format!("perl -e '{code}'");
         let names = r#"my ($kind, $name, $value) = ("user", "remuda-left", "secret");"#;
-        // In its user's keyring, and in that of its session.
+        // Test both the user keyring and the session keyring.
         for ring in [-4, -3] {
             let add = perl(&format!(r#"{names} syscall({add}, $kind, $name, $value, 6, {ring})"#));
             said(&bench, 7, &add).await;
@@ -515,7 +521,7 @@ async fn each_shortfall_is_told_and_jobs_run_all_the_same() {
 
 #[tokio::test]
 async fn a_folder_that_the_user_could_not_reach_is_a_shortfall() {
-    // Without namespaces there is no other way to it.
+    // Without namespaces, the job has no other path to its directories.
     let place = tempfile::tempdir().unwrap();
     fs::set_permissions(place.path(), fs::Permissions::from_mode(0o700)).unwrap();
     let bench = Bench::within(place.path(), &["namespaces"]);

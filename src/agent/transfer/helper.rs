@@ -1,8 +1,6 @@
-//! The worker's side of a copy: what the agent's helper does where it would have become the job's command.
+//! The worker's side of a copy, which the agent's helper runs in place of a job's command.
 //!
-//! Its standard input or output has the stream. Standard error has a line for each file that was not copied.
-//!
-//! Never here: becoming the job's user, entering its view.
+//! The copy stream is on standard input or output. Standard error gets one line for each file that was not copied.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -21,24 +19,24 @@ use super::{Report, Sender, Target, limits, pattern, project, receive};
 /// The environment variable that limits the compressed size of a detached job's results, in bytes.
 pub(crate) const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
 
-/// Which way files are copied.
+/// The kind and direction of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
-    /// From the worker.
+    /// Sends files from the worker.
     Send,
-    /// To the worker.
+    /// Receives files on the worker.
     Receive {
-        /// Only into a folder.
+        /// Whether the destination must be a directory.
         into_folder: bool,
     },
-    /// To the worker: a project.
+    /// Receives a project on the worker.
     Project,
-    /// From the worker: what a job has made.
+    /// Sends a job's results from the worker.
     Results,
 }
 
-/// Writes bytes as text, so that they can be a word of a command in JSON.
+/// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
 pub(crate) fn to_text(word: &[u8]) -> String {
     let mut text = String::with_capacity(word.len());
     for byte in word {
@@ -50,7 +48,7 @@ pub(crate) fn to_text(word: &[u8]) -> String {
     text
 }
 
-/// Reads what [`to_text`] has written.
+/// Decodes an argument that was encoded by [`to_text`].
 pub(crate) fn to_word(text: &OsStr) -> OsString {
     let (text, mut word, mut at) = (text.as_bytes(), Vec::new(), 0);
     while let Some(byte) = text.get(at) {
@@ -62,7 +60,8 @@ pub(crate) fn to_word(text: &OsStr) -> OsString {
     OsString::from_vec(word)
 }
 
-/// Copies files, or to the one path there is. The status is 1 if any was not copied.
+/// Runs a copy task. `paths` are the sources when sending, or the single destination when receiving. Exits with status
+/// 1 if any file was not copied.
 pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let mut report = Report::new(|line| log::say(&line));
     let done = match task {
@@ -108,20 +107,20 @@ fn take_project() -> io::Result<()> {
     project::receive(&here(), input, output()?)
 }
 
-/// Where the job that this process works for has its project.
+/// Returns the location of the current job's project.
 fn here() -> project::Place {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
     project::Place { folder: ".".into(), list: at_home(OsStr::new("~/.cache/remuda/project")), lease }
 }
 
-/// Standard output, without a buffer for lines.
+/// Returns standard output as a file, bypassing line buffering.
 fn output() -> io::Result<std::fs::File> {
     let stdout = rustix::stdio::stdout();
     widen(stdout);
     Ok(stdout.try_clone_to_owned()?.into())
 }
 
-/// `~` is the job's own folder, as for a shell.
+/// Expands a leading `~` to the job's home directory, as a shell would.
 fn at_home(path: &OsStr) -> PathBuf {
     let rest = match path.as_bytes() {
         b"~" => Some(&b""[..]),
@@ -133,12 +132,13 @@ fn at_home(path: &OsStr) -> PathBuf {
     }
 }
 
-/// Has a pipe hold more. Where that is not permitted a copy is slower.
+/// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
 fn widen(pipe: std::os::fd::BorrowedFd<'_>) {
     let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
 }
 
-/// Standard input, until a signal asks for the end: what has arrived is to be removed before that.
+/// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before
+/// the process exits.
 struct Input {
     stopped: io::PipeReader,
 }
@@ -163,7 +163,7 @@ impl Read for Input {
     }
 }
 
-/// A pipe that ends when a signal asks for the end.
+/// Returns a pipe that reaches EOF when SIGINT, SIGTERM or SIGHUP arrives.
 fn stopped() -> io::Result<io::PipeReader> {
     let (stopped, stop) = io::pipe()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;

@@ -1,20 +1,22 @@
-//! Copies of files on their way to a worker and back: what one side reads and the other puts in its place.
+//! Copies files to and from a worker.
 //!
-//! Both sides run this code. On the worker it is the agent's helper, started as the job's command would be: as its user, in its
-//! folder, with its view of the host. So it needs no program there, and reaches no file that the job does not. The stream between
-//! the two is described in `proto/remuda/agent/v1/copy.proto`.
+//! Both sides run this code. On the worker it runs in the agent's helper, which is started like a job's command: as the
+//! job's user, in its directory and with its view of the host. A copy therefore needs no program on the worker, and
+//! cannot reach any file that the job cannot. The stream format is defined in `proto/remuda/agent/v1/copy.proto`.
 //!
 //! ```text
-//!   send: walk ──parts──> receive: all into a folder beside the target ──complete──> place: renamed, file by file
+//!   send: walk ──parts──> receive: into a staging directory next to the target ──complete──> place: rename file by file
 //! ```
 //!
-//! Invariants
-//! * The target is not touched before all has arrived. Only what no file can replace, such as a pipe or a device, is written to
-//!   as the copy comes.
-//! * Memory is bounded by one part and by the folders that are open, whatever the size; files with several names are kept in mind.
-//! * One file that cannot be copied is named, and keeps no other from being copied.
+//! This module only reads and writes byte streams, and knows nothing about connections, leases or command-line syntax.
 //!
-//! Never here: connections, leases; what users type.
+//! # Invariants
+//!
+//! * The target is not touched until everything has arrived. The exceptions are targets that a file cannot replace,
+//!   such as pipes and devices, which are written as the data arrives.
+//! * Memory use does not depend on file sizes. It covers one part, the open directories, and the paths of hard-linked
+//!   files.
+//! * A file that cannot be copied is reported, and does not prevent other files from being copied.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
@@ -42,21 +44,21 @@ pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 
 mod limits {
-    /// Bytes that are written at once: what one call takes to a worker.
+    /// The size of the write buffer, which matches what one call carries to a worker.
     pub(super) const PIECE: usize = 512 << 10;
-    /// Bytes of content in one part, of which two are a piece.
+    /// The maximum file content in one part. Two such parts fit in the write buffer.
     pub(super) const DATA: usize = 250 << 10;
-    /// Bytes of a part that is read: content as the protocol permits it, and a little more.
+    /// The largest part that is accepted: the most content that the protocol allows, plus some overhead.
     pub(super) const PART: usize = (1 << 20) + (64 << 10);
-    /// Bytes of the largest page of memory: the size that files in `/sys` claim.
+    /// The largest memory page size, which is the size that files in `/sys` report.
     pub(super) const PAGE: u64 = 64 << 10;
-    /// Letters of a path in a message; of a longer one its two ends.
+    /// The maximum number of characters of a path to show in a message. Longer paths are shortened in the middle.
     pub(super) const SHOWN: usize = 200;
-    /// What a pipe to or from the helper holds, so that the two sides seldom wait for each other.
+    /// The buffer size of pipes to and from the helper, large enough that the two sides rarely wait for each other.
     pub(super) const PIPE: usize = 1 << 20;
 }
 
-/// Takes note of files that could not be copied, or not as they were.
+/// Collects errors and warnings about individual files during a copy.
 pub struct Report {
     say: Box<dyn FnMut(String) + Send>,
     failures: u64,
@@ -69,12 +71,12 @@ impl std::fmt::Debug for Report {
 }
 
 impl Report {
-    /// `say` gets a line for each file.
+    /// Creates a report that calls `say` with one line for each error or warning.
     pub fn new(say: impl FnMut(String) + Send + 'static) -> Self {
         Self { say: Box::new(say), failures: 0 }
     }
 
-    /// How many files were not copied.
+    /// Returns the number of files that could not be copied.
     pub fn failures(&self) -> u64 {
         self.failures
     }
@@ -89,13 +91,13 @@ impl Report {
         (self.say)(format!("no file or folder {}", shown(path)));
     }
 
-    /// It was copied all the same.
+    /// Reports a warning about a file, which does not count as a failure.
     fn noted(&mut self, path: &Path, what: impl Display) {
         (self.say)(format!("{}: {what}", shown(path)));
     }
 }
 
-/// A path as a part of a line. It may be of a job's choice.
+/// Formats a path for a one-line message. The path is escaped and shortened, since a job may have chosen it.
 pub fn shown(path: &Path) -> String {
     let path = path.strip_prefix("./").ok().filter(|rest| !rest.as_os_str().is_empty()).unwrap_or(path);
     let (text, end) = (path.to_string_lossy(), limits::SHOWN / 2);
@@ -108,13 +110,13 @@ pub fn shown(path: &Path) -> String {
     escape::line(&format!("{first}..{last}")).into_owned()
 }
 
-/// The system's words for an error, without its number.
+/// Returns an error's message without its OS error number.
 fn words(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_owned()
 }
 
-/// An error that names its file.
+/// Prefixes an error with the path of the file that it concerns.
 fn at(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {}", shown(path), words(error)))
 }
@@ -127,7 +129,8 @@ fn path_of(bytes: Vec<u8>) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-/// Whether a path stays below the folder that it begins in, as far as its text says: names with one `/` between them.
+/// Returns `true` if a path is relative and cannot lexically escape its base directory: it consists only of ordinary
+/// names separated by single slashes.
 pub fn is_below(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').all(|name| is_plain(OsStr::from_bytes(name)))
 }

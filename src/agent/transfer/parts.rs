@@ -1,6 +1,4 @@
-//! The stream of a copy as bytes: each part with its length before it.
-//!
-//! Never here: what the parts mean.
+//! Encodes and decodes the copy stream as length-delimited protobuf messages, called parts.
 
 use std::io::{self, BufRead, ErrorKind};
 
@@ -10,13 +8,13 @@ use remuda_wire::agent::v1::copy_part::Part;
 
 use super::limits;
 
-/// Adds a part to the bytes that are to be sent.
+/// Appends an encoded part to a buffer.
 pub(super) fn add(part: Part, to: &mut Vec<u8>) {
-    // Only a full buffer is an error, and a vector grows.
+    // Encoding only fails if the buffer is full, and a vector grows as needed.
     let _ = CopyPart { part: Some(part) }.encode_length_delimited(to);
 }
 
-/// Reads parts.
+/// Decodes parts from a byte stream.
 #[derive(Debug)]
 pub(super) struct PartReader<R> {
     from: R,
@@ -28,12 +26,12 @@ impl<R: BufRead> PartReader<R> {
         Self { from, bytes: Vec::new() }
     }
 
-    /// The next part of a copy that is known.
+    /// Reads the next part of a copy, skipping kinds that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             match self.message::<CopyPart>()?.part {
                 Some(Part::Done(done)) => {
-                    // Who sends is to see its own end before that of the copy.
+                    // Read to EOF, so that the sender finishes before the copy does.
                     io::copy(&mut self.from, &mut io::sink())?;
                     return Ok(Part::Done(done));
                 }
@@ -43,7 +41,7 @@ impl<R: BufRead> PartReader<R> {
         }
     }
 
-    /// The next message of any stream in this form.
+    /// Reads the next length-delimited message of any type.
     pub(super) fn message<M: Message + Default>(&mut self) -> io::Result<M> {
         let length = self.length()?;
         if length > limits::PART {

@@ -1,6 +1,4 @@
-//! Patterns for names of files, as shells have them: `*`, `?`, `[..]`, and `**` for any number of folders.
-//!
-//! Never here: braces.
+//! Shell-style glob patterns: `*`, `?`, `[..]`, and `**` for any number of directories. Braces are not supported.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -8,10 +6,10 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 
-/// Stands for any number of folders.
+/// The pattern component that matches any number of directories.
 const DEEP: &str = "**";
 
-/// The files that a pattern stands for, sorted; none if there is none, or if it is no pattern.
+/// Returns the sorted paths that match a pattern. The list is empty if nothing matches or `pattern` has no wildcards.
 pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
     if !is_pattern(pattern.as_os_str()) {
         return Vec::new();
@@ -20,7 +18,7 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
     let mut parts = pattern.components().peekable();
     while let Some(part) = parts.next() {
         found = match part {
-            // At the end it is `*`: a folder is taken with all that is in it.
+            // A trailing `**` acts like `*`, since a matched directory is copied with all its contents.
             Component::Normal(name) if name == DEEP && parts.peek().is_some() => with_folders_below(found),
             Component::Normal(name) if is_pattern(name) => {
                 found.iter().flat_map(|above| matching(above, name)).collect()
@@ -32,10 +30,11 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Whether a path is one that the pattern stands for, or lies below such a one. A name in a pattern also stands for itself.
+/// Returns `true` if the pattern matches `path` or one of its parents. Each pattern component also matches its own
+/// literal text.
 pub(super) fn covers(pattern: &Path, path: &Path) -> bool {
     let names: Vec<&OsStr> = path.iter().collect();
-    // How many names the pattern may have stood for so far.
+    // The possible numbers of path components that the pattern has matched so far.
     let mut taken = BTreeSet::from([0]);
     for part in pattern {
         let fits = |name: &&OsStr| part == *name || matches(part.as_bytes(), name.as_bytes());
@@ -47,7 +46,7 @@ pub(super) fn covers(pattern: &Path, path: &Path) -> bool {
     !taken.is_empty()
 }
 
-/// These folders and all below them, but for hidden ones and links, as in a shell.
+/// Returns these directories and all their subdirectories, skipping hidden ones and symlinks as a shell does.
 fn with_folders_below(mut open: Vec<PathBuf>) -> Vec<PathBuf> {
     let mut found = BTreeSet::new();
     while let Some(folder) = open.pop() {
@@ -70,16 +69,16 @@ fn matching(folder: &Path, pattern: &OsStr) -> Vec<PathBuf> {
         fs::read_dir(listed).into_iter().flatten().flatten().map(|e| e.file_name()).collect();
     let hidden = pattern.as_bytes().first() == Some(&b'.');
     let fits = |name: &[u8]| (hidden || name[0] != b'.') && matches(pattern.as_bytes(), name);
-    // Folders such as `[id]` are named by what looks like a pattern.
+    // Also accept a literal match, since names such as `[id]` look like patterns.
     names.retain(|name| name == pattern || fits(name.as_bytes()));
     names.sort();
     names.into_iter().map(|name| folder.join(name)).collect()
 }
 
-/// Whether a name is one that the pattern stands for. `?` and `[..]` stand for one byte where the name is not UTF-8, else for one
-/// character.
+/// Returns `true` if a file name matches a pattern. `?` and `[..]` match one character, or one byte where the name is
+/// not UTF-8.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    // Of several `*` only the last one need be tried again.
+    // Only the most recent `*` ever needs backtracking.
     let (mut at, mut from, mut again) = (0, 0, None);
     while from < name.len() {
         let taken = match pattern.get(at) {
@@ -104,7 +103,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
-/// Takes one sign off both: how many bytes of each.
+/// Matches one pattern element against the start of `name`. Returns the number of bytes consumed from each.
 fn one(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
     let (letter, length) = first(name);
     match pattern[0] {
@@ -117,7 +116,8 @@ fn one(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// Whether a letter is in the class that the pattern begins with, and how long that is; none where it does not end.
+/// Parses the character class at the start of `pattern`. Returns its length and whether it matches `character`, or
+/// `None` if it is not closed.
 fn class(pattern: &[u8], letter: u32) -> Option<(usize, bool)> {
     let is_negated = matches!(pattern.get(1), Some(b'!' | b'^'));
     let begin = 1 + usize::from(is_negated);

@@ -1,15 +1,17 @@
-//! Putting what has arrived in its place: by another name where that is possible, so that it takes no further space and no time.
+//! Moves received files from the staging directory to their destination, by renaming where possible so that it costs no
+//! extra space or time.
 //!
-//! | there already | the copy has | then |
+//! | At the destination | In the copy | Result |
 //! |---|---|---|
-//! | nothing | anything | it is there |
-//! | a folder | a folder | both become one; what else is in there stays |
-//! | a file or link | a file or link | it takes the place; where the old one cannot be replaced its content is |
-//! | a link | a file or folder | the link is followed, as by `cp` |
+//! | nothing | anything | it is created |
+//! | a directory | a directory | they are merged, and other existing entries are kept |
+//! | a file or symlink | a file or symlink | it is replaced, or overwritten in place if it cannot be replaced |
+//! | a symlink | a file or directory | the link is followed, as `cp` does |
 //!
-//! Invariants
-//! * No link of a confined copy is followed out of the place that was named: an earlier copy may have brought it.
-//! * A device or a pipe keeps its place.
+//! # Invariants
+//!
+//! * A confined copy never follows a symlink out of its destination, because an earlier copy may have planted the link.
+//! * A device or pipe is never replaced by a file.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -25,25 +27,25 @@ use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 use super::send::next_data;
 use super::{Report, Target, at, limits, shown, words};
 
-/// What a target is.
+/// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// A folder that is there.
+    /// An existing directory.
     Folder(PathBuf),
-    /// A folder that is made if a file is to come into it.
+    /// A directory that is created if a file needs to go into it.
     NewFolder(PathBuf),
-    /// The copy's own path.
+    /// The exact path that the copied file or directory gets.
     Path(PathBuf),
-    /// What takes bytes and cannot be replaced.
+    /// A pipe, device or open file, which can be written to but not replaced.
     Stream(PathBuf),
 }
 
-/// A file or folder that has arrived.
+/// A top-level file or directory that has been received into the staging directory.
 #[derive(Debug)]
 pub(super) struct Arrived {
-    /// Where it is.
+    /// The entry's path in the staging directory.
     pub(super) path: PathBuf,
-    /// Its name; empty where only its content is meant.
+    /// The entry's original name, which is empty if only its contents should be copied.
     pub(super) name: OsString,
 }
 
@@ -70,15 +72,15 @@ fn several(path: &Path) -> io::Error {
 }
 
 enum Step {
-    /// Puts a file or folder in its place.
+    /// Moves a file or directory to its destination.
     Put(PathBuf, PathBuf),
-    /// Goes through a folder whose place another one has.
+    /// Merges a directory's entries into an existing directory.
     Merge(ReadDir, PathBuf, Option<Metadata>),
 }
 
-/// Puts things in their place.
+/// Moves staged files to their destination.
 pub(super) struct Placer<'a> {
-    /// The folder that no link leads out of.
+    /// The directory that symlinks must not lead out of.
     bounds: Option<PathBuf>,
     confined: bool,
     into_folder: bool,
@@ -101,7 +103,7 @@ impl<'a> Placer<'a> {
         for Arrived { path, name } in arrived {
             let found = match fs::symlink_metadata(&path) {
                 Ok(found) => found,
-                // It was cut, and reported.
+                // The file was incomplete, so it was removed and has already been reported.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
@@ -125,7 +127,7 @@ impl<'a> Placer<'a> {
                 self.bounds = fs::canonicalize(bounds).ok();
             }
             if name.is_empty() && found.is_dir() && to.is_dir() {
-                // What is said of the folder itself is said of the one that the copy was made from.
+                // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
                     Ok(entries) => self.run(Step::Merge(entries, to, None)),
                     Err(error) => self.report.failed(&to, words(&error)),
@@ -210,12 +212,13 @@ fn is_there(error: io::Error) -> io::Result<()> {
 }
 
 fn merge(from: &Path, to: &Path, new: Metadata) -> io::Result<Step> {
-    // Files are about to leave it.
+    // Make the directory writable, since files are about to be moved out of it.
     open_up(from, &new)?;
     Ok(Step::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
 }
 
-/// Lets a folder's owner move it, and what is in it.
+/// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
+/// changed.
 fn open_up(folder: &Path, found: &Metadata) -> io::Result<bool> {
     let is_closed = found.is_dir() && found.mode() & 0o700 != 0o700;
     if is_closed {
@@ -224,7 +227,7 @@ fn open_up(folder: &Path, found: &Metadata) -> io::Result<bool> {
     Ok(is_closed)
 }
 
-/// Gives a file its place, in which there is nothing, or what may go.
+/// Moves a file or directory to a destination that is either free or may be replaced.
 fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
     let was_closed = open_up(from, new)?;
     match fs::rename(from, to) {
@@ -234,7 +237,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
             }
             Ok(None)
         }
-        // In another file system, in a folder that is closed, or itself the place of a mount.
+        // The destination is on another file system, is in a read-only directory, or is a mount point.
         Err(error) if new.is_dir() => {
             fs::create_dir(to).map_err(|_| error)?;
             merge(from, to, new.clone()).map(Some)
@@ -256,7 +259,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
     }
 }
 
-/// Writes a file's content into the one that is there, or into a new one.
+/// Copies a file's contents into the existing file at `to`, or into a new one.
 pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
     let source = File::open(from)?;
@@ -270,11 +273,11 @@ pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<(
     Ok(())
 }
 
-/// Copies content and leaves out holes.
+/// Copies a file's contents, preserving holes.
 pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
     let (mut at, mut bytes) = (0, vec![0; limits::DATA]);
     while at < size {
-        // Where the file system does not know its holes, all is content.
+        // If the file system cannot report holes, treat everything as data.
         let Some((begin, end)) = next_data(from, at).unwrap_or(Some((at, size))) else { break };
         at = begin;
         while at < end {
@@ -290,7 +293,7 @@ pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> 
     to.set_len(size)
 }
 
-/// Gives a file the times and rights of another, as far as they can be given.
+/// Sets a file's timestamps and permissions from `like`, ignoring errors.
 fn make_like(path: &Path, like: &Metadata) {
     set_times(path, like);
     let _ = fs::set_permissions(path, Permissions::from_mode(like.mode() & 0o1777));

@@ -1,10 +1,12 @@
-//! The side that gets the files: it takes a stream apart into a folder of its own, and has all put in place once that is complete.
+//! The receiving side of a copy. It unpacks the stream into a staging directory, and moves the files into place once
+//! the stream is complete.
 //!
-//! Invariants
-//! * Nothing is made outside the folder while the stream lasts, whatever names and links are in it: a name is one name, and a way
-//!   leads only through folders that this copy has made.
+//! `place` decides what happens to files that already exist.
 //!
-//! Never here: what happens to files that are there already, see `place`.
+//! # Invariants
+//!
+//! * Nothing is created outside the staging directory while the stream is being read, whatever names and symlinks it
+//!   contains. Each name is a single component, and paths only pass through directories that this copy created.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -22,22 +24,24 @@ use super::place::{Arrived, Place, Placer};
 use super::stage::Stage;
 use super::{Report, at, is_plain, other, path_of, words};
 
-/// Where a copy goes.
+/// The destination of a copy.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// As it was typed. A folder that is there, and any path with `/` at its end, gets the files under their own names.
+    /// The path as the user typed it. If it is an existing directory or ends in `/`, the files are put inside it under
+    /// their own names.
     pub path: PathBuf,
-    /// It must be a folder: there are several files.
+    /// Whether `path` must be a directory, because several files are being copied.
     pub into_folder: bool,
     /// Whether to refuse symlinks below `path` that lead out of it. An earlier copy may have planted them.
     pub confined: bool,
 }
 
-/// Takes a copy from a stream, and puts it in its place. What could not be put there is reported; an error means that nothing was
-/// changed.
+/// Receives a copy from a stream and moves it to the target. Files that cannot be placed are reported. If this returns
+/// an error, nothing was changed.
 ///
 /// # Errors
-/// The stream was cut, or there is no room for the copy.
+///
+/// Fails if the stream is truncated or there is no space for the copy.
 pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::Result<()> {
     let mut parts = PartReader::new(from);
     let place = Place::find(target)?;
@@ -56,10 +60,11 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
     Placer::new(target, report).place(&place, arrived)
 }
 
-/// Takes a copy of one file, and writes it into a stream as it comes.
+/// Receives a copy of a single file, writing its contents to `to` as they arrive.
 ///
 /// # Errors
-/// The copy was cut, or is no file, or the stream takes nothing more.
+///
+/// Fails if the copy is truncated or is not a single file, or if writing fails.
 pub fn receive_into(to: impl Write, from: impl BufRead, report: &mut Report) -> io::Result<()> {
     stream(&mut PartReader::new(from), to, Path::new("-"), report)
 }
@@ -102,25 +107,25 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// A copy on its way into its folder.
+/// The state of a copy that is being unpacked into its staging directory.
 struct Arrival<'a> {
     stage: &'a Stage,
     arrived: Vec<Arrived>,
     open: Vec<Open>,
-    /// The path of what was opened last.
+    /// The staging path of the innermost open file or directory.
     way: PathBuf,
     report: &'a mut Report,
 }
 
 struct Open {
     file: CopiedFile,
-    /// None for a folder, or for what could not be made.
+    /// The open file, or `None` if the entry is not a regular file or could not be created.
     content: Option<File>,
     is_made: bool,
 }
 
 impl Arrival<'_> {
-    /// Takes a part. False at the end.
+    /// Handles one part of the stream. Returns `false` at the end of the copy.
     fn take(&mut self, part: Part) -> io::Result<bool> {
         match part {
             Part::Begin(file) => self.begin(file)?,
@@ -147,7 +152,7 @@ impl Arrival<'_> {
                 return Ok(());
             }
             Some(_) => self.way.push(name),
-            // Without a name it is only for a path of its own.
+            // A top-level entry may have an empty name, meaning that only its contents are copied.
             None if name.is_empty() || is_plain(&name) => {
                 self.way.push(self.arrived.len().to_string());
                 self.arrived.push(Arrived { path: self.way.clone(), name });
@@ -158,7 +163,7 @@ impl Arrival<'_> {
         let is_made = made.is_ok();
         let content = match made {
             Ok(content) => content,
-            // A link or a pipe, which not all file systems have, or a path that is longer than the kernel takes.
+            // Report and skip a path that is too long, or a symlink or pipe that this file system does not support.
             Err(error)
                 if error.kind() == ErrorKind::InvalidFilename
                     || !matches!(file.kind(), FileKind::File | FileKind::Folder) =>
@@ -172,7 +177,7 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// Makes what has begun, with no rights for others before it is whole.
+    /// Creates the entry that has just begun, accessible only to its owner until it is complete.
     fn make(&self, file: &CopiedFile) -> io::Result<Option<File>> {
         let path = &self.way;
         match file.kind() {
@@ -182,7 +187,7 @@ impl Arrival<'_> {
             FileKind::Pipe => Ok(rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).map(|()| None)?),
             FileKind::Same => {
                 let first = self.earlier(&path_of(file.target.clone()))?;
-                // Not all file systems give a file two names.
+                // Fall back to copying, since not all file systems support hard links.
                 fs::hard_link(&first, path).or_else(|_| fs::copy(&first, path).map(drop)).map(|()| None)
             }
             FileKind::Unspecified => {
@@ -191,7 +196,7 @@ impl Arrival<'_> {
         }
     }
 
-    /// A file of this copy that came before, by its path in there.
+    /// Returns the staging path of an earlier file of this copy, given its path within the copy.
     fn earlier(&self, path: &Path) -> io::Result<PathBuf> {
         let mut found = self.arrived.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
         for name in path.iter() {
@@ -217,7 +222,7 @@ impl Arrival<'_> {
         Ok(())
     }
 
-    /// Gives a file its times and rights, as far as the file system has such.
+    /// Sets an entry's timestamps and permissions, where the file system supports them.
     fn finish(&self, file: &CopiedFile, content: Option<&File>) {
         if file.kind() == FileKind::Same {
             return;
@@ -242,7 +247,7 @@ impl Arrival<'_> {
         at(&self.shown(), error)
     }
 
-    /// The path as the copy has it.
+    /// Returns the current entry's path within the copy, for messages.
     fn shown(&self) -> PathBuf {
         let inner = self.way.strip_prefix(&self.stage.0).unwrap_or(&self.way);
         let mut names = inner.iter();

@@ -1,9 +1,7 @@
-//! The side that has the files: it walks through them and writes them into the stream.
+//! The sending side of a copy, which walks the files and writes them to the stream.
 //!
-//! A file may be written while it is read. It is sent as long as it was when it was opened, so that a log which grows for ever comes
-//! to an end.
-//!
-//! Never here: where the files go.
+//! A file may be written while it is being read. Only the length that it had when it was opened is sent, so that an
+//! ever-growing log still ends.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -20,7 +18,8 @@ use rustix::io::Errno;
 
 use super::{Report, limits, parts, stage, words};
 
-/// What the copy of a path is called in a folder that it comes into; empty where only the content is meant.
+/// Returns the name that a copy of `path` gets in the destination directory. The name is empty if only the contents
+/// should be copied, as for `dir/.`.
 pub fn name_of(path: &Path) -> OsString {
     let bytes = path.as_os_str().as_bytes();
     let end = bytes.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
@@ -30,41 +29,42 @@ pub fn name_of(path: &Path) -> OsString {
     }
 }
 
-/// Writes files into a stream.
+/// Writes files and directories to a copy stream.
 #[derive(Debug)]
 pub struct Sender<'a, W> {
     to: W,
     buffer: Vec<u8>,
     report: &'a mut Report,
-    /// Files with several names that were sent, and their path in the copy.
+    /// The hard-linked files sent so far, mapping device and inode to the path in the copy.
     sent: HashMap<(u64, u64), Vec<u8>>,
 }
 
-/// A folder on the way.
+/// A directory that is being walked.
 struct Open {
     path: PathBuf,
     entries: ReadDir,
-    /// How long the path in the copy was without it.
+    /// The length of the parent's path in the copy.
     above: usize,
 }
 
 impl<'a, W: Write> Sender<'a, W> {
-    /// To this stream.
+    /// Creates a sender that writes to the stream `to`.
     pub fn new(to: W, report: &'a mut Report) -> Self {
         Self { to, buffer: Vec::with_capacity(limits::PIECE), report, sent: HashMap::new() }
     }
 
-    /// Sends a file or folder, which may be named by a link to it. One that cannot be read is reported; an error is the stream's.
+    /// Sends a file or directory, following `path` if it is a symlink. Unreadable files are reported and skipped.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn send(&mut self, path: &Path) -> io::Result<()> {
         let name = name_of(path);
         self.sent.clear();
         match fs::metadata(path) {
             Ok(found) if found.is_dir() => self.folder(path, name, &found),
             Ok(found) if found.is_file() => self.file(path, name, false),
-            // It is read as it comes: a pipe, a terminal.
+            // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
                 Ok(file) => self.stream(path, name, file),
                 Err(error) => self.failed(path, &words(&error)),
@@ -78,10 +78,11 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Sends what comes from a stream as a file of this name.
+    /// Sends everything read from `from` as a file with this name.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn stream(&mut self, path: &Path, name: OsString, from: impl Read) -> io::Result<()> {
         let begin =
             CopiedFile { name: name.into_vec(), kind: FileKind::File.into(), mode: 0o644, ..Default::default() };
@@ -89,7 +90,7 @@ impl<'a, W: Write> Sender<'a, W> {
         self.all_of(path, from)
     }
 
-    /// Sends the content of a file that has no size, and its end.
+    /// Sends the contents of a file of unknown size, followed by its end marker.
     fn all_of(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
         let mut offset = 0;
         loop {
@@ -99,7 +100,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 Ok(length) => {
                     data.truncate(length);
                     self.add(Part::Data(CopiedData { offset, data }))?;
-                    // Whoever waits for it may see it now.
+                    // Flush, so that the receiver sees the data immediately.
                     self.flush()?;
                     offset += length as u64;
                 }
@@ -112,10 +113,11 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Ends the copy. Without this nothing is changed on the other side.
+    /// Completes the copy. Until this is called, nothing changes on the receiving side.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn finish(mut self) -> io::Result<()> {
         self.add(Part::Done(CopyDone {}))?;
         self.flush()?;
@@ -139,7 +141,7 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 
     fn folder(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
-        // Its path in the copy, by which other names of a file are told.
+        // The current path in the copy, which later hard links refer to.
         let mut way = Vec::new();
         let mut open: Vec<Open> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
         while let Some(folder) = open.last_mut() {
@@ -158,7 +160,7 @@ impl<'a, W: Write> Sender<'a, W> {
             };
             let (path, name) = (entry.path(), entry.file_name());
             if stage::is_one(&name) {
-                // Of another copy that is on its way.
+                // Skip the staging directory of another copy that is in progress.
                 continue;
             }
             let above = way.len();
@@ -192,7 +194,7 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// One that was removed since its folder was read is not missed.
+    /// Reports an unreadable entry. If it was deleted after its directory was listed, this is only a warning.
     fn missed(&mut self, path: &Path, error: &io::Error) {
         match error.kind() {
             ErrorKind::NotFound => self.report.noted(path, "was removed meanwhile"),
@@ -200,7 +202,7 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Anything but a folder, in a folder.
+    /// Sends a directory entry that is not itself a directory.
     fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, way: &[u8]) -> io::Result<()> {
         let kind = found.file_type();
         if kind.is_symlink() {
@@ -234,7 +236,7 @@ impl<'a, W: Write> Sender<'a, W> {
     fn begin(&mut self, name: OsString, kind: FileKind, found: &Metadata, target: Vec<u8>) -> io::Result<()> {
         let nanos = i32::try_from(found.mtime_nsec()).unwrap_or(0);
         let modified = Some(prost_types::Timestamp { seconds: found.mtime(), nanos });
-        // With another owner the other bits would mean something else.
+        // Drop the setuid and setgid bits, which would mean something else under a different owner.
         let mode = found.mode() & 0o1777;
         self.add(Part::Begin(CopiedFile { name: name.into_vec(), kind: kind.into(), mode, modified, target }))
     }
@@ -243,9 +245,9 @@ impl<'a, W: Write> Sender<'a, W> {
         self.add(Part::End(CopiedEnd { size, cut: false }))
     }
 
-    /// An ordinary file. `listed`: its folder has named it.
+    /// Sends a regular file. Set `listed` if it was found in a directory rather than named by the user.
     fn file(&mut self, path: &Path, name: OsString, listed: bool) -> io::Result<()> {
-        // One that has become a pipe since must not be waited for.
+        // Open without blocking, in case the file has been replaced by a pipe.
         let flags = if listed { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
         let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
         let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found))) {
@@ -279,10 +281,11 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Sends what a file has, without its holes, and gives its size. The inner error is the file's.
+    /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
+    /// outer one from the stream.
     fn content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
         let (size, mut at) = (found.len(), 0);
-        // Few files have holes, and each question costs a call.
+        // Only look for holes if there must be some, since each lookup costs a system call.
         let mut has_holes = found.blocks() * 512 < size;
         while at < size {
             let mut until = size;
@@ -290,7 +293,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 match next_data(file, at) {
                     Ok(Some(piece)) => (at, until) = (piece.0, piece.1.min(size)),
                     Ok(None) => return Ok(Ok(size)),
-                    // The file system does not know.
+                    // The file system cannot report holes.
                     Err(_) => has_holes = false,
                 }
             }
@@ -313,13 +316,14 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 }
 
-/// Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`. Its size is then 0 or a page, whatever it has.
+/// Returns `true` if the kernel generates a file's contents on read, as in `/proc` and `/sys`. Such a file reports a
+/// size of zero or one page, whatever it contains.
 fn is_generated(file: &File, found: &Metadata) -> bool {
     let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
     found.blocks() == 0 && found.len() <= limits::PAGE && has_no_blocks()
 }
 
-/// Where the next content of a file begins and ends; none if only a hole follows.
+/// Returns the start and end of the next data region in a file, or `None` if only a hole remains.
 pub(super) fn next_data(file: &File, from: u64) -> Result<Option<(u64, u64)>, Errno> {
     match rustix::fs::seek(file, SeekFrom::Data(from)) {
         Ok(begin) => Ok(Some((begin, rustix::fs::seek(file, SeekFrom::Hole(begin))?))),

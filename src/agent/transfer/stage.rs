@@ -1,7 +1,9 @@
-//! The folder in which a copy arrives, beside the place that it is for: from there it needs only another name.
+//! The staging directory in which a copy is received. It is created next to the destination, so that the files only
+//! need to be renamed.
 //!
-//! Invariants
-//! * It is removed with all that is still in it, however the copy ends, unless the process is killed.
+//! # Invariants
+//!
+//! * The directory and its remaining contents are removed however the copy ends, unless the process is killed.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
@@ -10,22 +12,24 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// How its name begins; 32 hexadecimal digits follow.
+/// The name prefix of a staging directory, which is followed by 32 hexadecimal digits.
 const PREFIX: &str = ".remuda-";
 
-/// The folder. Only its owner may enter.
+/// A staging directory that only its owner may enter, and that is removed when dropped.
 #[derive(Debug)]
 pub(super) struct Stage(pub(super) PathBuf);
 
-/// Whether this is the name of such a folder.
+/// Returns `true` if this is the name of a staging directory.
 pub(super) fn is_one(name: &OsStr) -> bool {
     let drawn = name.as_bytes().strip_prefix(PREFIX.as_bytes());
     drawn.is_some_and(|drawn| drawn.len() == 32 && drawn.iter().all(u8::is_ascii_hexdigit))
 }
 
 impl Stage {
-    /// Makes one in this folder. `is_there`: what the copy is for exists, and may be one that can be written to where nothing can be
-    /// made beside it. Then it is made where temporary files are.
+    /// Creates a staging directory inside `directory`.
+    ///
+    /// If the target exists, it may be writable even though its directory is not. In that case this falls back to the
+    /// system's temporary directory.
     pub(super) fn make(folder: &Path, is_there: bool) -> io::Result<Self> {
         let name = format!("{PREFIX}{}", uuid::Uuid::new_v4().simple());
         let make = |folder: &Path| {
@@ -52,7 +56,7 @@ impl Drop for Stage {
     }
 }
 
-/// Lets the owner remove what is in folders that are closed.
+/// Makes every directory in a tree accessible to its owner, so that the tree can be removed.
 pub(super) fn open_all(folder: &Path) {
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {

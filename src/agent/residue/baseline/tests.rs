@@ -1,4 +1,4 @@
-//! Which residue counts.
+//! Tests which leftovers count as residue.
 
 use remuda_wire::v1::Step;
 

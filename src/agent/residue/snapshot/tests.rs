@@ -1,4 +1,4 @@
-//! Two snapshots compared.
+//! Tests the comparison of two host snapshots.
 
 use remuda_wire::v1::{BaselineRules, Step};
 
@@ -21,7 +21,7 @@ fn what_was_there_is_nobodys_residue_unless_the_user_is_the_workers_own() {
     assert_eq!(lines(&now.beyond(Some(&before), false, &wanted)), ["a", "c"], "the second of one counts, too");
     assert_eq!(lines(&now.beyond(Some(&before), true, &wanted)), ["a", "c"]);
     assert_eq!(lines(&before.beyond(Some(&before), true, &wanted)), ["a", "b"]);
-    // Never looked at before.
+    // A subject that was not in the earlier snapshot is not reported.
     assert!(now.beyond(None, false, &wanted).is_empty());
     assert!(now.beyond(Some(&around(TIMERS, &[])), false, &wanted).is_empty());
     assert_eq!(lines(&around(TIMERS, &[]).beyond(Some(&around(TIMERS, &["x"])), false, &wanted)), ["x is gone"]);

@@ -1,4 +1,4 @@
-//! Snapshots of a made host: what they have, and what the host's later changes do to them.
+//! Tests what the snapshot of a fake host contains, and how later changes to the host affect it.
 
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Made {
         fs::canonicalize(self.place.path()).unwrap().join("snapshot")
     }
 
-    /// In place, as editors do.
+    /// Writes a file in place, as editors do.
     fn write(&self, path: &str, text: &str, mode: u32) {
         fs::create_dir_all(self.host(path).parent().unwrap()).unwrap();
         for above in Path::new(path).ancestors().skip(1) {
@@ -54,7 +54,7 @@ impl Made {
         System::host(&self.host(""), &[]).walk(into, &control).unwrap()
     }
 
-    /// The files of the snapshot that have this text, sorted.
+    /// Returns the sorted paths of the snapshot's files that contain this text.
     fn with(&self, text: &str) -> String {
         let found = std::process::Command::new("grep").args(["-rl", text]).current_dir(self.snapshot()).output();
         let mut files: Vec<_> = String::from_utf8(found.unwrap().stdout).unwrap().lines().map(str::to_owned).collect();
@@ -98,7 +98,7 @@ fn what_the_host_closes_later_is_taken_out() {
     let Some(made) = made() else { return };
     symlink(made.host("srv"), made.host("opt/link")).unwrap();
     made.walk(Some(&made.snapshot()));
-    // The snapshot has a link where the host has a closed file.
+    // The snapshot now has a symlink where the host has a restricted file.
     fs::remove_file(made.host("opt/link")).unwrap();
     made.write("opt/link/data", "secret", 0o600);
     ["etc/app.conf", "etc/keys", "usr/bin/tool", "opt/app/logs/today"].into_iter().for_each(|path| made.close(path));

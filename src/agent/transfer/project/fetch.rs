@@ -1,13 +1,13 @@
-//! The caller's side of `--fetch`: results of a job are written into the project.
+//! The client's side of `--fetch`, which writes a job's results into the local project.
 //!
-//! A job chooses what comes, so nothing of it is trusted.
+//! The job controls what is sent, so none of it is trusted.
 //!
-//! Invariants
-//! * Only paths that were asked for are written, never in a `.git`, and never through a link.
-//! * A link that comes leads to no place outside the project.
-//! * A file is whole or stays as it was. One that was changed here while the job ran stays in any case.
+//! # Invariants
 //!
-//! Never here: the connection.
+//! * Only requested paths are written, never inside `.git` and never through a symlink.
+//! * A received symlink never points outside the project.
+//! * A file is either replaced completely or left unchanged. A file that was modified locally while the job ran is
+//!   never replaced.
 
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
@@ -25,23 +25,25 @@ use super::stream::Reader;
 use crate::transfer::stage::Stage;
 use crate::transfer::{Report, at, pattern, shown, words};
 
-/// What is to be fetched, and where to.
+/// The results to fetch, and where to put them.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// The folder that stands for the job's working folder.
+    /// The local directory that corresponds to the job's working directory.
     pub top: PathBuf,
-    /// Paths and patterns from there on.
+    /// The paths and patterns to fetch, relative to `top`.
     pub paths: Vec<PathBuf>,
-    /// When the job began. What was changed here since then stays.
+    /// The time at which the job started. Local files modified since then are not replaced.
     pub since: SystemTime,
-    /// Follows the name of a result whose place such a file has.
+    /// The suffix to append to a result's name if the local file was modified during the job.
     pub suffix: String,
 }
 
-/// Writes the results that come, and gives the path of each that was new here. One that cannot be put in its place is reported.
+/// Receives results and writes them into the project. Returns the paths of the files that were created or changed. A
+/// file that cannot be written is reported and skipped.
 ///
 /// # Errors
-/// The stream was cut, has what was not asked for, or there is no room.
+///
+/// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
     let (mut from, mut tree, mut fetched) = (Reader::new(from)?, Tree::new(&wanted.top), Vec::new());
     loop {
@@ -71,9 +73,9 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
     }
 }
 
-/// Makes the folder that a result is for, and one in it where the result arrives.
+/// Creates a result's parent directory, and a staging directory inside it.
 fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
-    // Git runs what its settings name. Some file systems take `.GIT` for the same.
+    // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("nothing is fetched into .git"));
     }
@@ -84,7 +86,7 @@ fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
     Stage::make(&tree.path(folder), false)
 }
 
-/// Writes a result to `new`, and gives its hash; none where it is left out.
+/// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
 fn take(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &mut Report) -> io::Result<Option<Hash>> {
     let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
     let named = |error: io::Error| at(path, &error);
@@ -110,7 +112,8 @@ fn take(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &m
     Ok(is_whole.then(|| hash_of(&hasher)))
 }
 
-/// Whether a link leads to a place in the project. It may go up only at its beginning, where the folders are known to be no links.
+/// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where
+/// the directories are known not to be symlinks.
 fn stays_inside(link: &Path, target: &Path) -> bool {
     let parts: Vec<_> = target.components().filter(|part| *part != Component::CurDir).collect();
     let up = parts.iter().take_while(|part| **part == Component::ParentDir).count();
@@ -118,7 +121,7 @@ fn stays_inside(link: &Path, target: &Path) -> bool {
     up < link.iter().count() && parts[up..].iter().all(is_name)
 }
 
-/// Puts a result in its place, and gives its path; none where the same is there already.
+/// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
 fn put(
     wanted: &Wanted,
     tree: &mut Tree,
@@ -127,7 +130,7 @@ fn put(
     report: &mut Report,
 ) -> io::Result<Option<PathBuf>> {
     let (mut path, place) = (file.path.clone(), tree.path(&file.path));
-    // Kind, and whether it is executable.
+    // Compare only the file type and the owner's executable bit.
     let is_like = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
     match tree.look(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {

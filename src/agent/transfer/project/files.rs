@@ -1,6 +1,5 @@
-//! Files below a folder, as both sides look at them, read them and write them: without following a link on the way.
-//!
-//! Never here: what is done with them.
+//! Inspects, reads and writes a project's files without following symlinks in their paths. Both sides of a sync use
+//! this.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -19,17 +18,17 @@ use super::stream::Writer;
 use super::{PATH_MAX, bad};
 use crate::transfer::{at, is_below, limits, stage};
 
-/// A path as the exchange has it.
+/// Converts a path from its protocol form, which is raw bytes.
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// The folder that a path is in; none at the top.
+/// Returns a path's parent directory, or `None` for a top-level entry.
 pub(super) fn above(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
-/// The kind of a file that the other side has named.
+/// Validates a file entry from the other side and returns its type.
 pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
@@ -37,7 +36,8 @@ pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
     if is_known && is_path { Ok(kind) } else { Err(bad("a file has no proper path or kind")) }
 }
 
-/// Kind and permissions, as far as they mean something. None for what is no file, link or folder.
+/// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,
+/// symlink or directory.
 pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
     match FileType::from_raw_mode(found.mode()) {
         FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | found.mode() & 0o777),
@@ -46,7 +46,7 @@ pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
     }
 }
 
-/// A folder, with those below it that were found to be folders and no links.
+/// A project's directory tree, with a cache of the subdirectories known not to be symlinks.
 #[derive(Debug)]
 pub(super) struct Tree {
     top: PathBuf,
@@ -62,7 +62,8 @@ impl Tree {
         self.top.join(as_path(path))
     }
 
-    /// What is at a path; none where nothing is, or the way there is not of folders alone.
+    /// Returns the metadata at a path. Returns `None` if nothing is there, or if one of its parents is not a real
+    /// directory.
     pub(super) fn look(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
         if let Some(folder) = above(path)
             && !self.folders.contains(folder)
@@ -79,7 +80,8 @@ impl Tree {
         }
     }
 
-    /// Makes a folder and those above it. `in_the_way` gets what is there in place of one.
+    /// Creates a directory and its parents. `in_the_way` is called for any non-directory that occupies one of those
+    /// paths.
     pub(super) fn make_folder(
         &mut self,
         folder: &[u8],
@@ -102,13 +104,14 @@ impl Tree {
         Ok(())
     }
 
-    /// A folder may have gone, and something else have taken its place.
+    /// Clears the cache of known directories, after one may have been replaced.
     pub(super) fn forget_folders(&mut self) {
         self.folders.clear();
     }
 }
 
-/// Gives the content of a file to `take`, piece by piece; that of a link is where it leads. The inner error is the file's.
+/// Passes a file's contents, or a symlink's target, to `take` in chunks. The inner error is from reading the file, and
+/// the outer one from `take`.
 fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<io::Result<()>> {
     if found.is_symlink() {
         return match fs::read_link(path) {
@@ -119,13 +122,13 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
     if !found.is_file() {
         return Ok(Ok(()));
     }
-    // One that has become a pipe since must not be waited for.
+    // Open without blocking, in case the file has been replaced by a pipe.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,
         Err(error) => return Ok(Err(error)),
     };
-    // No more than it had, so that a log which grows for ever comes to an end.
+    // Stop at the original length, so that an ever-growing log still ends.
     let mut left = found.len();
     while left > 0 {
         let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::DATA)];
@@ -143,14 +146,15 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
     Ok(Ok(()))
 }
 
-/// The hash of a file's content.
+/// Returns the hash of a file's contents.
 pub(super) fn hash(path: &Path, found: &Metadata) -> io::Result<Hash> {
     let mut hasher = blake3::Hasher::new();
     read(path, found, |data| hasher.write_all(&data))??;
     Ok(hash_of(&hasher))
 }
 
-/// Sends a file with its content, and tells `sent` of each piece. The inner error is the file's.
+/// Sends a file with its contents, calling `sent` for each chunk. The inner error is from reading the file, and the
+/// outer one from the stream.
 pub(super) fn send(
     to: &mut Writer<impl Write>,
     file: ProjectFile,
@@ -184,7 +188,7 @@ pub(super) fn send_within(
     Ok(read)
 }
 
-/// A new file that is being written. Pieces of nothing but zeros become holes, so that a sparse image stays small.
+/// A new file being written. Chunks of zeros become holes, so that a sparse image stays small.
 pub(super) struct NewFile {
     pub(super) file: File,
     length: u64,
@@ -212,18 +216,18 @@ impl NewFile {
     }
 }
 
-/// Lets a folder's owner read and change it.
+/// Gives a directory's owner full access to it.
 pub(super) fn open_up(folder: &Path) {
     if let Ok(found) = fs::symlink_metadata(folder)
         && found.is_dir()
         && found.mode() & 0o700 != 0o700
     {
-        // Where that fails, what it was for fails as well.
+        // If this fails, the operation that needed the access reports the error.
         let _ = fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
     }
 }
 
-/// Removes whatever is at a path.
+/// Removes the file or directory tree at a path, if there is one.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {

@@ -1,33 +1,32 @@
-//! Groups of a project's files, each with a digest. Two lists of 50,000 files are compared by 16 kB, and where one file differs by
-//! the fifty others of its group.
+//! Divides a project's files into groups, each with a digest, so that two file lists can be compared cheaply.
 //!
-//! Never here: files on a disk.
+//! Comparing two lists of 50,000 files takes 16 kB, plus a list of about fifty files for each group that differs.
 
 use prost::Message as _;
 use remuda_wire::agent::v1::ProjectFile;
 
 use super::index::hash_of;
 
-/// Files in a group, at most and on average, while there are not too many groups.
+/// The maximum average number of files per group, until the number of groups reaches its limit.
 const FILES: usize = 64;
-/// Groups: their digests are one part.
+/// The maximum number of groups, chosen so that all digests fit in one part.
 const MOST: usize = 16_384;
-/// Bytes of a digest.
+/// The size of a group's digest.
 pub(super) const DIGEST: usize = 16;
 
-/// Into how many groups so many files are divided.
+/// Returns the number of groups to use for this many files.
 pub(super) fn count_for(files: usize) -> usize {
     files.div_ceil(FILES).min(MOST)
 }
 
-/// The group of a file. There must be one at least.
+/// Returns the index of a file's group. `groups` must not be zero.
 pub(super) fn group_of(path: &[u8], groups: usize) -> usize {
     let hash = blake3::hash(path);
     let number = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     usize::try_from(number % groups as u64).expect("it is below a length")
 }
 
-/// The digests of so many groups, whatever the order of the files.
+/// Returns the concatenated digests of all groups. The order of the files does not matter.
 pub(super) fn digests<'a>(files: impl IntoIterator<Item = &'a ProjectFile>, groups: usize) -> Vec<u8> {
     let mut sums = vec![0_u128; groups];
     for file in files {

@@ -1,13 +1,14 @@
-//! The index of a project: the hash of each file, with what `stat` said of it, so that an unchanged file is not read again.
+//! A project's index, which stores each file's hash with its `stat` data so that unchanged files need not be read
+//! again.
 //!
-//! The caller has one as a cache. The worker's is also the list of what it was sent.
+//! The client uses its index as a cache. The worker's is also the list of the files that it was sent.
 //!
-//! Invariants
-//! * A hash counts only while size, inode and both times are the same. `touch -r` can set the time of the last write, but nobody can
-//!   set that of the last change of the inode.
-//! * A file that changed just before it was read has no stamp: it may change again within the same tick of the file system's clock.
+//! # Invariants
 //!
-//! Never here: which files a project has.
+//! * A hash is only valid while the file's size, inode, mtime and ctime are unchanged. `touch -r` can set the mtime,
+//!   but nobody can set the ctime.
+//! * A file that changed just before it was read gets no stamp, because it could change again within the same tick of
+//!   the file system's clock.
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -21,16 +22,17 @@ use serde::{Deserialize, Serialize};
 
 use super::files;
 
-/// A file begins with this, then with the signature of the rest. An index of another format is none.
+/// The format version, stored in the index's first byte and followed by a signature of the rest. An index in another
+/// format is ignored.
 const FORMAT: u8 = 1;
-/// A tick of the kernel's clock for files, at 100 Hz.
+/// The resolution of the kernel's file timestamps at 100 Hz.
 const TICK: Duration = Duration::from_millis(10);
-/// The same of file systems that have no finer times, such as FAT.
+/// The timestamp resolution of coarse file systems such as FAT.
 const COARSE_TICK: Duration = Duration::from_secs(2);
 
 /// The first half of a BLAKE3 hash.
 pub(super) type Hash = [u8; 16];
-/// What an index is signed with.
+/// The secret key that an index is signed with.
 pub(super) type Key = [u8; 32];
 
 pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
@@ -39,7 +41,7 @@ pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
     hash
 }
 
-/// What changes when a file does.
+/// The file metadata that changes whenever the file does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
     size: u64,
@@ -54,14 +56,14 @@ impl Stamp {
         Self { size: found.len(), inode: found.ino(), written, changed }
     }
 
-    /// Whether each change from this time on gives the file another stamp.
+    /// Returns `true` if any change after the time `at` is certain to produce a different stamp.
     fn is_settled(&self, at: SystemTime) -> bool {
         let is_coarse = self.changed.1 % 10_000_000 == 0;
         time_of(self.changed) + if is_coarse { COARSE_TICK } else { TICK } < at
     }
 }
 
-/// When a file or its inode was changed last.
+/// Returns the time at which a file's contents or inode last changed (its ctime).
 pub(super) fn changed_at(found: &Metadata) -> SystemTime {
     time_of((found.ctime(), found.ctime_nsec()))
 }
@@ -70,27 +72,28 @@ fn time_of((seconds, nanos): (i64, i64)) -> SystemTime {
     UNIX_EPOCH + Duration::new(u32::try_from(seconds).unwrap_or(0).into(), nanos.try_into().unwrap_or(0))
 }
 
-/// What is known of a file.
+/// A file's hash, and the stamp for which that hash is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Known {
     pub(super) hash: Hash,
     pub(super) stamp: Option<Stamp>,
 }
 
-/// The index.
+/// The known hashes of a project's files.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Index {
-    /// Of the project.
+    /// The project's ID.
     pub(super) id: Vec<u8>,
-    /// On a worker, the epoch of the lease under which it was sent.
+    /// The epoch of the lease under which the project was sent. Only used on a worker.
     pub(super) lease: u64,
     pub(super) files: HashMap<Vec<u8>, Known>,
 }
 
 impl Index {
-    /// Reads an index; an empty one where there is none. Of one that was not signed with this key only the paths count.
+    /// Reads an index, or returns an empty one if there is none. If it was not signed with this key, only its paths are
+    /// trusted.
     pub(super) fn load(path: &Path, key: &Key) -> Self {
-        // A job may have put anything there, such as a pipe.
+        // A job may have put anything at this path, such as a pipe.
         let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
         let bytes = if is_file { fs::read(path).unwrap_or_default() } else { Vec::new() };
         let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT]).and_then(<[u8]>::split_first_chunk::<32>) else {
@@ -106,7 +109,7 @@ impl Index {
         index
     }
 
-    /// Takes the stamp from files that may change from this time on and keep it.
+    /// Removes the stamps of files that could change after the time `at` without getting a new stamp.
     pub(super) fn settle(&mut self, at: SystemTime) {
         for known in self.files.values_mut() {
             known.stamp.take_if(|stamp| !stamp.is_settled(at));
@@ -123,12 +126,13 @@ impl Index {
 }
 
 impl Known {
-    /// A file that was found so at this time, and read afterwards.
+    /// Creates the entry for a file whose metadata was `found` at the time `at`, and which was hashed afterwards.
     pub(super) fn new(hash: Hash, found: &Metadata, at: SystemTime) -> Self {
         Self { hash, stamp: Some(Stamp::of(found)).filter(|stamp| stamp.is_settled(at)) }
     }
 
-    /// What was known of a file, where that still holds. Else the file is read. It was found so after the time `at`.
+    /// Returns the cached entry if it is still valid, and otherwise hashes the file. `found` must have been read after
+    /// the time `at`.
     pub(super) fn or_read(known: Option<&Self>, path: &Path, found: &Metadata, at: SystemTime) -> io::Result<Self> {
         match known {
             Some(known) if known.stamp == Some(Stamp::of(found)) => Ok(*known),

@@ -1,20 +1,21 @@
-//! Project sync: the working folder of a job is made equal to a folder of its caller, and results come back.
+//! Project sync, which makes a job's working directory match a directory on the client, and fetches results back.
 //!
-//! Only what differs travels. The caller need not know what a worker has: the worker sums its files up by groups, and lists those of
-//! the groups that differ. `proto/remuda/agent/v1/project.proto` has the exchange.
+//! Only the differences are sent. The client need not know what a worker has: the worker sends digests of groups of
+//! files, and then lists the files of the groups that differ. The protocol is defined in
+//! `proto/remuda/agent/v1/project.proto`. The client decides which files belong to the project.
 //!
 //! ```text
-//!   caller: send ──files that differ──> worker: receive ──> sweep: what else git would see is removed
-//!   caller: fetch <─────results──────── worker: send_results
+//!   client: send ──files that differ──> worker: receive ──> sweep: remove other files that git does not ignore
+//!   client: fetch <─────results──────── worker: send_results
 //! ```
 //!
-//! Invariants
-//! * Afterwards each file of the project has the caller's content, whatever an earlier job did to it.
-//! * A file that arrives has the worker's time, and all others keep theirs. So `make` builds what has changed, whatever the two
-//!   clocks say.
-//! * No side follows a link on the way to a file of the project, and the worker gets no file that is not on the caller's list.
+//! # Invariants
 //!
-//! Never here: which files a project has; the caller lists them.
+//! * After a sync, every project file has the client's contents, whatever an earlier job did to it.
+//! * A received file gets the worker's current time, and all others keep theirs. `make` therefore rebuilds exactly what
+//!   changed, regardless of clock skew.
+//! * Neither side follows a symlink in the path of a project file, and the worker gets no file that is not on the
+//!   client's list.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,24 +39,24 @@ pub(super) use results::send_results;
 pub use rules::Rules;
 pub use send::{Progress, Sent, Source, send};
 
-/// Files of a project. Both sides have their list in memory, some 200 bytes for each.
+/// The maximum number of files in a project. Both sides keep the list in memory, at about 200 bytes per file.
 pub const FILES_MAX: usize = 1_000_000;
 
-/// Bytes of a path, as the kernel has them.
+/// The maximum length of a path, which matches the kernel's limit.
 const PATH_MAX: usize = 4096;
 
-/// Where a job has its project.
+/// The location of a job's project on the worker.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
-    /// The working folder.
+    /// The job's working directory.
     pub(super) folder: PathBuf,
-    /// The file that lists what was sent last.
+    /// The index file that lists what was last sent.
     pub(super) list: PathBuf,
     /// The epoch of the job's lease.
     pub(super) lease: u64,
 }
 
-/// The other side has said what it should not.
+/// Builds the error for a protocol violation by the other side.
 fn bad(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the exchange of files is broken: {why}"))
 }

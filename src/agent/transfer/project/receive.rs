@@ -1,10 +1,9 @@
-//! The worker's side of a sync: it says what it has, and writes what comes.
+//! The worker's side of a sync, which reports the files that it has and writes the ones that it receives.
 //!
-//! Invariants
-//! * The list is written last. After a sync that was broken off, the next one finds other stamps, and compares contents.
-//! * All files of one sync have the same time, so that the order of their arrival makes no build tool do anything.
+//! # Invariants
 //!
-//! Never here: becoming the job's user, entering its view.
+//! * The index is written last. After an interrupted sync, the next one sees different stamps and compares contents.
+//! * All files in one sync get the same timestamp, so that their order of arrival does not trigger a rebuild.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -23,12 +22,12 @@ use super::stream::{Reader, Writer};
 use super::{FILES_MAX, Place, bad, groups, sweep};
 use crate::transfer::{at, is_below};
 
-/// Makes the working folder equal to the project that comes.
+/// Receives a project and makes the working directory match it.
 pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Write) -> io::Result<()> {
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
     let Part::Offer(offer) = from.next()? else { return Err(bad("no offer")) };
     let key = Key::try_from(offer.key).map_err(|_| bad("no key"))?;
-    // One sync at a time, where the file system has locks.
+    // Allow one sync at a time, if the file system supports locks.
     let folder = File::open(&place.folder)?;
     let _ = rustix::fs::flock(&folder, FlockOperation::LockExclusive);
     let index = Index::load(&place.list, &key);
@@ -55,23 +54,24 @@ pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Writ
     };
     sweep::sweep(&place.folder, &arrival.files, &ignored)?;
     let mut index = Index { id: offer.id, lease: place.lease, files: arrival.files };
-    // The job begins after this, and nothing else writes here.
+    // The job starts after this, and nothing else writes to these files.
     index.settle(SystemTime::now());
-    // Without it all is sent again next time. A job may have put anything in its way.
+    // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
+    // time.
     let _ = index.save(&place.list, &key);
     Ok(())
 }
 
-/// The project while it arrives.
+/// The state of a project while it is being received.
 struct Arrival {
     tree: Tree,
     files: HashMap<Vec<u8>, Known>,
-    /// What new files get as that of their last write.
+    /// The modification time to give to received files.
     time: SystemTime,
 }
 
 impl Arrival {
-    /// The files of the list that are still there, as they are. One that cannot be read is as good as gone.
+    /// Returns the current state of the indexed files that still exist. An unreadable file counts as missing.
     fn look(&mut self, index: Index) -> Vec<ProjectFile> {
         let mut there = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
@@ -85,7 +85,8 @@ impl Arrival {
         there
     }
 
-    /// Does something in the folder of a path. A job may have closed that, and those above it.
+    /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
+    /// since a job may have restricted them.
     fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -105,13 +106,13 @@ impl Arrival {
     fn remove(&mut self, path: &[u8]) -> io::Result<()> {
         self.files.remove(path);
         self.with_access(path, |tree| match tree.look(path)? {
-            // A folder may have what git ignores. The sweep decides.
+            // Leave directories to the sweep, since they may contain files that git ignores.
             Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| at(as_path(path), &e)),
             _ => Ok(()),
         })
     }
 
-    /// Makes something at a path, in place of whatever is there or on the way there.
+    /// Creates something at a path, replacing whatever is at that path or blocks one of its parents.
     fn make<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_access(path, |tree| {
             if let Some(folder) = above(path) {
@@ -123,7 +124,7 @@ impl Arrival {
                     if fs::symlink_metadata(&place).is_ok_and(|found| found.is_dir()) {
                         tree.forget_folders();
                     }
-                    // Never written over: it may be running, or have another name in a cache.
+                    // Never overwrite a file in place, because it may be running or be hard-linked into a cache.
                     files::remove(&place).and_then(|()| make(&place))
                 }
                 made => made,
@@ -151,7 +152,7 @@ impl Arrival {
         Ok(())
     }
 
-    /// Writes an ordinary file, and gives what it is afterwards; none if it was cut.
+    /// Writes a regular file and returns its metadata, or `None` if the sender marked it as incomplete.
     fn write_content(
         &mut self,
         file: &ProjectFile,
@@ -166,7 +167,7 @@ impl Arrival {
         })?;
         let finish = || {
             new.end()?;
-            // Whatever the umask.
+            // Set the permissions explicitly, regardless of the umask.
             new.file.set_permissions(fs::Permissions::from_mode(file.mode & 0o777))?;
             new.file.set_modified(self.time)?;
             new.file.metadata()

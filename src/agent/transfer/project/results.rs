@@ -1,11 +1,10 @@
-//! The worker's side of `--fetch`: the files that were asked for, under the paths that they have in the working folder.
+//! The worker's side of `--fetch`, which sends the requested files with their paths relative to the working directory.
 //!
-//! A link that is named is followed, as `bazel-bin` is meant. Links within a folder stay links.
+//! A symlink that is requested by name, such as `bazel-bin`, is followed. Symlinks inside a directory are sent as
+//! links.
 //!
-//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core dump does not
-//! crowd out the reports, and files that do not fit are named in warnings.
-//!
-//! Never here: where they go, see `fetch`.
+//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core
+//! dump does not crowd out the reports, and files that do not fit are named in warnings.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -25,11 +24,13 @@ use crate::transfer::{Report, limits, pattern, stage, words};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
 const MAX_NAMED: usize = 100;
-/// After this many files have been compressed only to find that they do not fit, the rest are judged by their uncompressed size.
+/// The number of files that may be trial-compressed in vain. After that, only a file's uncompressed size is considered.
 const MAX_FAILED_TRIALS: usize = 8;
 const NO_ROOM: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
-/// Sends what these paths and patterns stand for. One that stands for nothing is named, and is no failure.
+/// Sends the files that match these paths and patterns. A pattern that matches nothing produces a warning, not a
+/// failure.
+///
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(in crate::transfer) fn send_results(
     place: &Place,
@@ -51,7 +52,7 @@ pub(in crate::transfer) fn send_results(
         if found.is_empty() {
             results.report.noted(Path::new(path), "no such file on the worker, so it is not fetched");
         } else if newest.is_some() && newest < synced {
-            // A report of the last run must not pass for one of this.
+            // Warn, so that a report from an earlier run is not mistaken for this job's.
             results.report.noted(Path::new(path), "was there before this job, which has not written it");
         }
     }
@@ -129,7 +130,7 @@ impl ResultFile {
 struct Results<'a> {
     top: &'a Path,
     files: Vec<ResultFile>,
-    /// Two patterns may stand for one file.
+    /// The paths listed so far, since two patterns may match the same file.
     seen: HashSet<PathBuf>,
     report: &'a mut Report,
 }
@@ -162,7 +163,7 @@ impl Results<'_> {
 
     fn add(&mut self, path: &Path, place: PathBuf, metadata: Metadata) -> io::Result<()> {
         let Some(mode) = files::mode_of(&metadata).filter(|_| self.seen.insert(path.to_owned())) else { return Ok(()) };
-        // Behind a link that was named.
+        // Resolve a symlink that was requested by name.
         let source = if metadata.is_file() && place.is_symlink() { fs::canonicalize(place)? } else { place };
         self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata });
         Ok(())

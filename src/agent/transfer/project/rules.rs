@@ -1,6 +1,4 @@
-//! Files in the syntax of `.gitignore`: what they say of a path.
-//!
-//! Never here: finding such files.
+//! Parses and evaluates ignore files in `.gitignore` syntax.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -8,11 +6,11 @@ use std::path::{Path, PathBuf};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-/// The patterns of one file, and the number of each line that is none, with the reason.
+/// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
 pub(super) fn patterns(text: &str) -> (Gitignore, Vec<(usize, String)>) {
     let (mut builder, mut wrong) = (GitignoreBuilder::new("."), Vec::new());
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        // For git braces are letters like others; the library would read alternatives.
+        // Escape braces, which git treats literally but the library would treat as alternatives.
         let line = line.replace("\\{", "{").replace("\\}", "}").replace('{', "\\{").replace('}', "\\}");
         if let Err(error) = builder.add_line(None, &line) {
             wrong.push((number + 1, error.to_string()));
@@ -25,32 +23,34 @@ pub(super) fn patterns(text: &str) -> (Gitignore, Vec<(usize, String)>) {
     (built, wrong)
 }
 
-/// Whether a pattern ignores a path, or takes it back with `!`; none where no pattern is about it.
+/// Returns `Some(true)` if a pattern ignores the path, `Some(false)` if a `!` pattern re-includes it, and `None` if no
+/// pattern matches.
 pub(super) fn ignores<T>(found: &Match<T>) -> Option<bool> {
     (!found.is_none()).then(|| found.is_ignore())
 }
 
-/// The `.remudaignore` files of a project, by their folders.
+/// A project's `.remudaignore` files, keyed by their directories.
 ///
-/// Other than for git, a pattern for a file counts also below a folder that is left out: `videos/` and `!videos/small.mp4` do what
-/// they say.
+/// Unlike in git, a file can be re-included even if its directory is excluded, so `videos/` and `!videos/small.mp4`
+/// work as written.
 #[derive(Debug, Default)]
 pub struct Rules(HashMap<PathBuf, Gitignore>);
 
 impl Rules {
-    /// Adds the file of a folder, and gives the number of each line that is no pattern, with the reason.
+    /// Adds a directory's ignore file. Returns the line number and error of each invalid line.
     pub fn add(&mut self, folder: &Path, text: &str) -> Vec<(usize, String)> {
         let (patterns, wrong) = patterns(text);
         self.0.insert(folder.to_owned(), patterns);
         wrong
     }
 
-    /// Whether any pattern brings files along.
+    /// Returns `true` if any `!` pattern includes files.
     pub fn bring_any(&self) -> bool {
         self.0.values().any(|patterns| patterns.num_whitelists() > 0)
     }
 
-    /// True: the path is left out. False: it is brought along. The nearest file that says anything decides.
+    /// Returns `Some(true)` if the path is excluded, `Some(false)` if it is explicitly included, and `None` if no
+    /// pattern matches. The nearest ignore file with a matching pattern decides.
     pub fn ignore(&self, path: &Path, is_folder: bool) -> Option<bool> {
         if self.0.is_empty() {
             return None;

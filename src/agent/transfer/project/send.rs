@@ -1,6 +1,4 @@
-//! The caller's side of a sync: it compares its files with what the worker has, and sends the difference.
-//!
-//! Never here: the connection.
+//! The client's side of a sync, which compares its files with the worker's and sends the differences.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -18,60 +16,63 @@ use super::stream::{Reader, Writer};
 use super::{FILES_MAX, bad, groups};
 use crate::transfer::{Report, at};
 
-/// How often a file is sent that changes meanwhile.
+/// The number of attempts to send a file that keeps changing while it is read.
 const TRIES: u32 = 3;
 
-/// A project where its caller has it.
+/// A project on the client, ready to be sent.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// Its outermost folder.
+    /// The project's root directory.
     pub top: PathBuf,
-    /// Its files, links and empty folders, each once. Those that are not there are passed over.
+    /// The paths of the project's files, symlinks and empty directories, without duplicates. Paths that do not exist
+    /// are skipped.
     pub paths: Vec<Vec<u8>>,
-    /// What tells it from other projects.
+    /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
-    /// A secret of the caller's, the same each time.
+    /// The client's secret key for signing indexes, which must be the same every time.
     pub key: [u8; 32],
-    /// The file that keeps hashes until the next time; none where there is no place for it.
+    /// The file that caches hashes between syncs, or `None` if there is nowhere to store it.
     pub index: Option<PathBuf>,
-    /// Which other files stay on the worker.
+    /// The ignore rules that decide which other files are kept on the worker.
     pub ignored: ProjectDone,
 }
 
-/// How far a sync is, in bytes of content. Another thread may look at it.
+/// The progress of a sync in bytes of file contents, which another thread may read.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// What is to be sent, once that is known.
+    /// The number of bytes to send, once that is known.
     pub total: AtomicU64,
-    /// What was sent.
+    /// The number of bytes sent so far.
     pub sent: AtomicU64,
 }
 
-/// What a sync came to.
+/// Statistics about a completed sync.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// Files of the project.
+    /// The number of files in the project.
     pub files: usize,
-    /// Those that the worker lacked, or had with another content.
+    /// The number of files that were missing or different on the worker.
     pub changed: usize,
-    /// Files that the worker had, and the project has no more.
+    /// The number of files removed from the worker because they are no longer in the project.
     pub removed: usize,
-    /// Bytes of content that were sent, before compression.
+    /// The number of content bytes sent, before compression.
     pub bytes: u64,
 }
 
-/// A file of the project.
+/// One of the project's files, as found on the client.
 struct Listed {
     file: ProjectFile,
     size: u64,
-    /// None until it was read.
+    /// The file's index entry, or `None` until it has been hashed.
     known: Option<Known>,
 }
 
-/// Makes the worker's folder equal to the project. `planned` learns the path and size of each file that is about to be sent.
+/// Makes the worker's directory match the project. `planned` is called with the path and size of each file that is
+/// about to be sent.
 ///
 /// # Errors
-/// A file cannot be read, or the exchange was broken off.
+///
+/// Fails if a file cannot be read or the exchange is interrupted.
 pub fn send(
     source: Source,
     (from, to): (impl Read, impl Write),
@@ -80,7 +81,7 @@ pub fn send(
 ) -> io::Result<Sent> {
     let Source { top, paths, id, key, index: index_file, ignored } = source;
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
-    // First, so that the worker looks at its files while this side does.
+    // Send the offer first, so that the worker scans its files while we scan ours.
     to.say(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
     let mut tree = Tree::new(&top);
@@ -88,7 +89,7 @@ pub fn send(
 
     let Part::Summary(summary) = from.next()? else { return Err(bad("no summary")) };
     let (changed, removed) = match summary.digests.len() / groups::DIGEST {
-        // They are hashed on their way.
+        // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
         _ => {
             hash_all(&mut tree, &mut listed)?;
@@ -108,19 +109,20 @@ pub fn send(
     let is_known = |one: &Listed| index.files.get(&one.file.path) == one.known.as_ref();
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
         let files = listed.into_iter().filter_map(|one| Some((one.file.path, one.known?))).collect();
-        // Without it the files are read again next time.
+        // If the index cannot be saved, the files are hashed again next time.
         let _ = Index { files, ..Index::default() }.save(&file, &key);
     }
     Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed), ..sent })
 }
 
-/// As git has it: whether a file is executable, and no more. Else two people with different umasks would send each other's files anew.
+/// Returns a file's mode as git sees it, keeping only whether it is executable. Otherwise, two people with different
+/// umasks would keep resending each other's files.
 fn mode_of(found: &Metadata) -> Option<u32> {
     let mode = files::mode_of(found)?;
     Some(if found.is_file() { mode & !0o777 | if mode & 0o100 == 0 { 0o644 } else { 0o755 } } else { mode })
 }
 
-/// The files that are there, with the hashes that still hold.
+/// Lists the paths that exist, with their cached hashes where those are still valid.
 fn look(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<Listed>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
@@ -136,13 +138,13 @@ fn look(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report
     Ok(listed)
 }
 
-/// Gives each file its hash. One that has gone meanwhile has none, and so differs.
+/// Hashes every file. A file that has disappeared gets no hash, and so counts as different.
 fn hash_all(tree: &mut Tree, listed: &mut [Listed]) -> io::Result<()> {
     for one in listed {
         if one.known.is_none() {
             let now = SystemTime::now();
             let Some(found) = tree.look(&one.file.path)? else { continue };
-            // One that cannot be read is named when it is to be sent.
+            // An unreadable file is reported later, when it is sent.
             one.known = Known::or_read(None, &tree.path(&one.file.path), &found, now).ok();
         }
         one.file.hash = one.known.map(|known| known.hash.to_vec()).unwrap_or_default();
@@ -150,7 +152,8 @@ fn hash_all(tree: &mut Tree, listed: &mut [Listed]) -> io::Result<()> {
     Ok(())
 }
 
-/// The numbers of the files that the worker lacks, and the paths of those that it has too many.
+/// Compares our files with the worker's. Returns the indexes of the files to send, and the paths to remove from the
+/// worker.
 fn compare(
     listed: &[Listed],
     theirs: &[u8],
@@ -186,7 +189,7 @@ fn compare(
     Ok((changed, there.into_keys().collect()))
 }
 
-/// Sends a file as it is at this moment, and gives what is known of it.
+/// Sends a file's current contents and returns its index entry, or `None` if it disappeared or kept changing.
 fn send_file(
     tree: &mut Tree,
     path: &[u8],
@@ -198,7 +201,7 @@ fn send_file(
         let now = SystemTime::now();
         let found = tree.look(path)?;
         let Some((found, mode)) = found.and_then(|found| mode_of(&found).map(|mode| (found, mode))) else {
-            // An editor's temporary file, say.
+            // The file has disappeared, as an editor's temporary file might.
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
         let mut hasher = blake3::Hasher::new();

@@ -1,6 +1,4 @@
-//! The two streams of the exchange: parts, compressed with zstd.
-//!
-//! Never here: what the parts mean.
+//! Reads and writes the zstd-compressed streams of parts that a project sync exchanges.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -12,10 +10,10 @@ use super::{PATH_MAX, bad};
 use crate::transfer::limits;
 use crate::transfer::parts::PartReader;
 
-/// zstd's own default: faster than most disks and networks.
+/// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
 const LEVEL: i32 = 3;
 
-/// Writes parts.
+/// Encodes and compresses parts.
 pub(super) struct Writer<W: Write> {
     to: zstd::Encoder<'static, Counted<BufWriter<W>>>,
     bytes: Vec<u8>,
@@ -42,7 +40,7 @@ impl<W: Write> Writer<W> {
         self.to.write_all(&self.bytes)
     }
 
-    /// Adds a part that the other side waits for.
+    /// Writes a part and flushes it, because the other side is waiting for it.
     pub(super) fn say(&mut self, part: Part) -> io::Result<()> {
         self.add(part)?;
         self.flush()
@@ -67,7 +65,7 @@ impl<W: Write> Write for Counted<W> {
     }
 }
 
-/// Reads parts.
+/// Decompresses and decodes parts.
 pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
 
 impl<R: Read> Reader<R> {
@@ -75,7 +73,7 @@ impl<R: Read> Reader<R> {
         Ok(Self(PartReader::new(BufReader::with_capacity(limits::DATA, zstd::Decoder::new(from)?))))
     }
 
-    /// The next part that is known.
+    /// Reads the next part, skipping kinds that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             let message = self.0.message::<ProjectPart>().map_err(|error| match error.kind() {
@@ -88,7 +86,8 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Gives the content of the file that has begun to `take`, piece by piece. False: it was cut.
+    /// Passes the current file's contents to `take` in chunks. Returns `false` if the sender marked the file as
+    /// incomplete.
     pub(super) fn content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
         loop {
             match self.next()? {
@@ -99,7 +98,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Where the link leads that has begun; none if it was cut.
+    /// Reads the current symlink's target. Returns `None` if the sender marked it as incomplete.
     pub(super) fn link(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut target = Vec::new();
         let is_whole = self.content(|data| {

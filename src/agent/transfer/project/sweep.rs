@@ -1,13 +1,13 @@
-//! The end of a sync on the worker: what git would see there, and the project does not have, is removed. As `git clean -d` does it,
-//! so that `target/` and `node_modules/` stay.
+//! Finishes a sync on the worker by removing files that are neither in the project nor ignored by git. As with `git
+//! clean -d`, directories such as `target/` and `node_modules/` are kept.
 //!
-//! It is decided here and not by the caller, since tools put a `.gitignore` into folders that only the worker has, such as `.venv`.
+//! The worker makes this decision, not the client, because tools put a `.gitignore` in directories that only the worker
+//! has, such as `.venv`.
 //!
-//! Invariants
-//! * In a folder of the project only its own `.gitignore` counts: one that a job has left hides nothing. In other folders one
-//!   counts if it stays itself.
+//! # Invariants
 //!
-//! Never here: files of the project.
+//! * In a project directory, only a `.gitignore` that belongs to the project applies, so one left by a job protects
+//!   nothing. In other directories, a `.gitignore` applies if it is itself kept.
 
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
@@ -24,28 +24,29 @@ use super::index::Known;
 use super::rules::{Rules, ignores, patterns};
 use crate::transfer::{at, stage};
 
-/// Folders within each other that a job has left, and that are looked into. Deeper ones are removed whole.
+/// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
 const DEPTH: usize = 64;
-/// Bytes of a `.gitignore` that is read.
+/// The size of the largest `.gitignore` that is read.
 const IGNORE_FILE_MAX: u64 = 1 << 20;
-/// What a job tells its agent, see `host::OUTCOME`.
+/// The file in which a job reports its outcome to the agent (see `host::OUTCOME`).
 const OUTCOME: &[u8] = b".remuda-outcome";
 
-/// Patterns that are read when they are first asked: most folders have nothing but the project.
+/// Ignore patterns that are parsed on first use, since most directories contain only project files.
 type Patterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
 
 struct Sweep<'a> {
     top: &'a Path,
     files: &'a HashMap<Vec<u8>, Known>,
-    /// Those that files of the project are in.
+    /// The directories that contain project files.
     folders: HashSet<&'a [u8]>,
     rules: Rules,
     has_git: bool,
-    /// What git goes by in the folder that is swept, the weakest first, each with its folder.
+    /// The git ignore patterns that apply to the current directory, each with its own directory, in increasing order of
+    /// precedence.
     git: Vec<(PathBuf, Patterns)>,
 }
 
-/// Removes all below `top` that is neither among the files nor ignored.
+/// Removes everything below `top` that is neither one of `files` nor ignored.
 pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, Known>, ignored: &ProjectDone) -> io::Result<()> {
     let mut folders = HashSet::from([&b""[..]]);
     for path in files.keys() {
@@ -64,7 +65,7 @@ pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, Known>, ignored: &Proje
 }
 
 impl Sweep<'_> {
-    /// `depth`: how many folders above this one, and itself, are not the project's.
+    /// Sweeps one directory. `depth` is the number of levels that it lies below the nearest project directory.
     fn folder(&mut self, folder: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(folder));
         let within = |name: &[u8]| if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() };
@@ -88,7 +89,7 @@ impl Sweep<'_> {
                 }
                 continue;
             }
-            // Git sees no repository of its own. One that a job has cloned goes whole.
+            // Keep the project's own `.git`, which git ignores. A repository that a job cloned is removed entirely.
             let is_repository = name == ".git" && depth == 0 && self.has_git;
             let is_ours = path == OUTCOME || stage::is_one(&name);
             if is_ours || self.is_ignored(as_path(&path), is_folder, is_repository) {
@@ -96,7 +97,7 @@ impl Sweep<'_> {
             }
             if is_folder && depth < DEPTH {
                 self.folder(&path, depth + 1)?;
-                // It stays where something in it does.
+                // The directory stays if anything in it was kept.
                 let _ = fs::remove_dir(entry.path());
             } else {
                 files::remove(&entry.path()).map_err(|error| at(as_path(&path), &error))?;
@@ -114,7 +115,7 @@ impl Sweep<'_> {
         self.rules.ignore(path, is_folder).unwrap_or_else(|| is_repository || self.has_git && by_git())
     }
 
-    /// Whether this very path is ignored, whatever those above it are.
+    /// Returns `true` if git's patterns ignore this exact path, without considering its parents.
     fn git_ignores(&self, path: &Path, is_folder: bool) -> bool {
         let said = self.git.iter().rev().find_map(|(folder, patterns)| {
             let rest = path.strip_prefix(folder).ok().filter(|rest| !rest.as_os_str().is_empty())?;
@@ -124,7 +125,7 @@ impl Sweep<'_> {
     }
 }
 
-/// The patterns of a `.gitignore`. Git follows no link to one, and passes over lines that it does not understand.
+/// Parses a `.gitignore`. Like git, this does not follow a symlink and skips invalid lines.
 fn read(file: &Path) -> Gitignore {
     let is_one = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= IGNORE_FILE_MAX);
     let bytes = if is_one { fs::read(file).unwrap_or_default() } else { Vec::new() };
