@@ -23,7 +23,7 @@ pub(super) fn count_for(files: usize) -> usize {
 pub(super) fn group_of(path: &[u8], groups: usize) -> usize {
     let hash = blake3::hash(path);
     let number = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
-    usize::try_from(number % groups as u64).expect("it is below a length")
+    usize::try_from(number % groups as u64).expect("the remainder is less than a usize")
 }
 
 /// Returns the concatenated digests of all groups. The order of the files does not matter.
