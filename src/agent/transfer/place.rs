@@ -25,13 +25,13 @@ use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::send::next_data;
-use super::{Report, Target, at, limits, shown, words};
+use super::{Report, Target, with_path, limits, shown, words};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// An existing directory.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// A directory that is created if a file needs to go into it.
     NewFolder(PathBuf),
     /// The exact path that the copied file or directory gets.
@@ -54,7 +54,7 @@ impl Place {
         let path = &target.path;
         let is_folder = path.as_os_str().as_bytes().ends_with(b"/");
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => Ok(Self::Folder(path.clone())),
+            Ok(found) if found.is_dir() => Ok(Self::Directory(path.clone())),
             Err(error) if error.kind() != ErrorKind::NotFound => Err(at(path, &error)),
             Err(_) if is_folder => Ok(Self::NewFolder(path.components().collect())),
             _ if target.into_folder => Err(several(path)),
@@ -112,7 +112,7 @@ impl<'a> Placer<'a> {
                 continue;
             }
             let to = match place {
-                Place::Folder(folder) => folder.join(&name),
+                Place::Directory(folder) => folder.join(&name),
                 Place::NewFolder(folder) if into_folder || !found.is_dir() => {
                     fs::create_dir(folder).or_else(is_there).map_err(|error| at(folder, &error))?;
                     folder.join(&name)
@@ -121,7 +121,7 @@ impl<'a> Placer<'a> {
             };
             if self.confined {
                 let bounds = match place {
-                    Place::Folder(folder) => folder,
+                    Place::Directory(folder) => folder,
                     Place::NewFolder(path) | Place::Path(path) | Place::Stream(path) => path,
                 };
                 self.bounds = fs::canonicalize(bounds).ok();

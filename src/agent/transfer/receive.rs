@@ -50,7 +50,7 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
             let opened = OpenOptions::new().write(true).truncate(true).open(path);
             return stream(&mut parts, opened.map_err(|error| at(path, &error))?, path, report);
         }
-        Place::Folder(path) => (path.as_path(), true),
+        Place::Directory(path) => (path.as_path(), true),
         Place::Path(path) | Place::NewFolder(path) => (parent(path), path.exists()),
     };
     let stage = Stage::make(folder, is_there).map_err(|error| at(folder, &error))?;

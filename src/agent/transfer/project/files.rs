@@ -90,8 +90,8 @@ impl Tree {
         if self.folders.contains(folder) {
             return Ok(());
         }
-        if let Some(above) = above(folder) {
-            self.make_folder(above, in_the_way)?;
+        if let Some(parent) = above(folder) {
+            self.make_folder(parent, in_the_way)?;
         }
         let path = self.path(folder);
         let made = match fs::symlink_metadata(&path) {

@@ -35,7 +35,7 @@ pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Writ
         return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
     }
     let mut arrival = Arrival { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
-    let there = arrival.look(index);
+    let there = arrival.existing_files(index);
     let count = groups::count_for(there.len());
     to.say(Part::Summary(ProjectSummary { digests: groups::digests(&there, count) }))?;
     let ignored = loop {
@@ -72,7 +72,7 @@ struct Arrival {
 
 impl Arrival {
     /// Returns the current state of the indexed files that still exist. An unreadable file counts as missing.
-    fn look(&mut self, index: Index) -> Vec<ProjectFile> {
+    fn existing_files(&mut self, index: Index) -> Vec<ProjectFile> {
         let mut there = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
         for (path, known) in index.files {

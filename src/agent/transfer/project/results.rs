@@ -90,7 +90,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
     if left_out > MAX_NAMED {
         (report.say)(format!("{} more files: {NO_ROOM}", left_out - MAX_NAMED));
     }
-    to.say(Part::Done(ProjectDone::default()))
+    to.send_now(Part::Done(ProjectDone::default()))
 }
 
 fn report_error(report: &mut Report, path: &Path, error: &io::Error) {

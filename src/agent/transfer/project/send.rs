@@ -85,7 +85,7 @@ pub fn send(
     to.say(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
     let mut tree = Tree::new(&top);
-    let mut listed = look(&mut tree, paths, &index, report)?;
+    let mut listed = list_files(&mut tree, paths, &index, report)?;
 
     let Part::Summary(summary) = from.next()? else { return Err(bad("no summary")) };
     let (changed, removed) = match summary.digests.len() / groups::DIGEST {
@@ -123,7 +123,7 @@ fn mode_of(found: &Metadata) -> Option<u32> {
 }
 
 /// Lists the paths that exist, with their cached hashes where those are still valid.
-fn look(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<Listed>> {
+fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<Listed>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
         let Some(found) = tree.look(&path)? else { continue };
