@@ -36,7 +36,7 @@ fn contained() -> Option<Bench> {
 
 /// Returns a test host on which jobs have a dedicated user but no namespaces. Every user may traverse its state
 /// directory.
-fn owned() -> Option<Bench> {
+fn with_dedicated_user() -> Option<Bench> {
     let bench = Bench::in_open_folder(&["namespaces"]);
     if capabilities(&bench).own_uid {
         return Some(bench);
@@ -54,7 +54,7 @@ fn output(lease: &LeasePaths) -> String {
 }
 
 /// Runs a script as a job, asserts that it succeeds, and returns its output.
-async fn said(bench: &Bench, epoch: u64, script: &str) -> String {
+async fn job_output(bench: &Bench, epoch: u64, script: &str) -> String {
     let lease = bench.start(epoch, script).await;
     let exit = ended(&lease).await;
     assert_eq!((exit.code, exit.signal, exit.failure.as_str()), (0, 0, ""), "{script}: {}", output(&lease));
@@ -70,25 +70,25 @@ fn marked(lease: &LeasePaths) -> Vec<process::Process> {
 }
 
 #[tokio::test]
-async fn a_job_has_a_user_and_nothing_else_to_its_name() {
+async fn job_has_a_dedicated_user_and_no_capabilities() {
     let Some(bench) = contained() else { return };
     let uid = bench.roots.uid().unwrap();
     let script = "id -u; id -g; id -G; umask; ulimit -c; stat -c %u . \"$HOME\" \"$TMPDIR\" \"$XDG_RUNTIME_DIR\"; \
         grep -E '^(CapInh|CapPrm|CapEff|CapBnd|CapAmb|NoNewPrivs):' /proc/self/status | awk '{print $2}'";
-    let printed = said(&bench, 7, script).await;
+    let printed = job_output(&bench, 7, script).await;
     let none = "0000000000000000\n".repeat(5);
     assert_eq!(printed, format!("{uid}\n{uid}\n{uid}\n0022\n0\n{}{none}1\n", format!("{uid}\n").repeat(4)));
 }
 
 #[tokio::test]
-async fn a_job_sees_its_own_processes_and_its_own_shared_places() {
+async fn job_has_private_processes_and_temp_directories() {
     let Some(bench) = contained() else { return };
     let name = format!("remuda-contained-{}", std::process::id());
     let script = format!(
         "for d in /tmp /var/tmp /dev/shm; do echo x > $d/{name} && cat $d/{name}; done; ls /proc | grep -c '^[0-9]'; \
          echo $$; [ -e /sys/class/net/lo ] && echo net; echo x > /dev/null && echo dev; type sleep > /dev/null && pwd"
     );
-    let printed = said(&bench, 7, &script).await;
+    let printed = job_output(&bench, 7, &script).await;
     let lines: Vec<&str> = printed.lines().collect();
     let [x, y, z, count, pid, net, dev, work] = lines[..] else { panic!("{printed}") };
     assert_eq!([x, y, z, net, dev], ["x", "x", "x", "net", "dev"], "{printed}");
@@ -109,7 +109,7 @@ async fn short_paths_stay_short_when_they_are_resolved() {
     let Some(bench) = contained() else { return };
     let script = "for folder in \"$HOME\" \"$TMPDIR\" \"$XDG_RUNTIME_DIR\"; do \
                   cd \"$folder\" && [ \"$(pwd -P)\" = \"$folder\" ] && echo x > file && echo short; done";
-    assert_eq!(said(&bench, 7, script).await, "short\n".repeat(3));
+    assert_eq!(job_output(&bench, 7, script).await, "short\n".repeat(3));
     let lease = bench.roots.lease(7);
     for folder in [lease.home(), lease.tmp(), lease.run()] {
         assert_eq!(fs::read(folder.join("file")).unwrap(), b"x\n");
@@ -118,39 +118,39 @@ async fn short_paths_stay_short_when_they_are_resolved() {
 
 /// The paths must be stable because compilers embed them in their output.
 #[tokio::test]
-async fn a_job_finds_its_folders_where_every_other_does() {
+async fn every_job_sees_the_same_directory_paths() {
     let Some(bench) = contained() else { return };
     let places = r#"pwd; echo "$HOME"; echo "$TMPDIR"; echo "$XDG_RUNTIME_DIR"; echo "${REMUDA_OUTCOME%/*}""#;
-    let first = said(&bench, 7, places).await;
-    assert_eq!(said(&bench, 8, places).await, first);
+    let first = job_output(&bench, 7, places).await;
+    assert_eq!(job_output(&bench, 8, places).await, first);
     let own = bench.roots.lease(9);
     let own = [own.work(), own.home(), own.tmp(), own.run()].map(|folder| folder.display().to_string());
     // The real paths work too, for programs that learned them elsewhere.
     let same = first.lines().zip(&own).map(|(one, other)| format!("[ {one} -ef {other} ] && echo same\n"));
-    assert_eq!(said(&bench, 9, &same.collect::<String>()).await, "same\n".repeat(4));
+    assert_eq!(job_output(&bench, 9, &same.collect::<String>()).await, "same\n".repeat(4));
 }
 
 /// A daemon resolves the job's paths on the host.
 #[tokio::test]
-async fn a_job_that_may_ask_a_daemon_has_paths_that_the_daemon_finds() {
+async fn job_with_daemon_access_gets_paths_that_exist_on_the_host() {
     if contained().is_none() {
         return;
     }
     let config = AgentConfig { groups: vec!["4711".to_owned()], ..AgentConfig::default() };
     let bench = Bench::giving(&config, &[]);
     let lease = bench.roots.lease(7);
-    let places = said(&bench, 7, r#"pwd; echo "$HOME"; echo "$TMPDIR""#).await;
+    let places = job_output(&bench, 7, r#"pwd; echo "$HOME"; echo "$TMPDIR""#).await;
     let found: Vec<_> = places.lines().map(|place| fs::canonicalize(place).unwrap()).collect();
     assert_eq!(found, [lease.work(), lease.home(), lease.tmp()]);
 }
 
 #[tokio::test]
-async fn a_job_has_a_name_and_the_host_knows_nothing_of_it() {
+async fn job_user_has_a_name_without_changing_the_hosts_passwd() {
     let Some(bench) = contained() else { return };
     let tables = || ["/etc/passwd", "/etc/group"].map(|table| fs::read(table).unwrap());
     let before = tables();
     let uid = bench.roots.uid().unwrap();
-    let printed = said(&bench, 7, "id -un; id -gn; grep -c . /etc/passwd; echo x >> /etc/passwd || echo refused").await;
+    let printed = job_output(&bench, 7, "id -un; id -gn; grep -c . /etc/passwd; echo x >> /etc/passwd || echo refused").await;
     let lines = before[0].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count();
     assert_eq!(printed, format!("remuda-{uid}\nremuda-{uid}\n{}\nrefused\n", lines + 1));
     assert_eq!(tables(), before);
@@ -167,7 +167,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
         fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
         Bench::within(closed.path(), &[])
     });
-    for bench in [contained(), owned(), elsewhere].into_iter().flatten() {
+    for bench in [contained(), with_dedicated_user(), elsewhere].into_iter().flatten() {
         let lease = bench.roots.lease(7);
         let (folder, state) = (lease.folder(), bench.roots.host().state().to_path_buf());
         let script = format!(
@@ -192,8 +192,8 @@ async fn a_job_cannot_reach_the_agents_own_files() {
 }
 
 #[tokio::test]
-async fn a_job_may_write_in_its_further_folders() {
-    for bench in [contained(), owned()].into_iter().flatten() {
+async fn job_can_write_to_its_extra_directories() {
+    for bench in [contained(), with_dedicated_user()].into_iter().flatten() {
         let (there, missing) = (bench.outside.join("there"), bench.outside.join("missing"));
         fs::create_dir(&there).unwrap();
         let lease = bench.roots.lease(7);
@@ -219,7 +219,7 @@ async fn a_job_may_write_in_its_further_folders() {
 }
 
 #[tokio::test]
-async fn ends_are_told_as_they_are() {
+async fn reports_exit_codes_and_signals_accurately() {
     let Some(bench) = contained() else { return };
     let cases = [("exit 7", 7, 0), ("kill -9 $$", 0, 9), ("kill -15 $$", 0, 15), ("sleep 1000 & exit 0", 0, 0)];
     for (epoch, (script, code, signal)) in (1..).zip(cases) {
@@ -252,7 +252,7 @@ async fn ends_are_told_as_they_are() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_contained_is_not_run() {
+async fn job_does_not_run_if_containment_fails() {
     let Some(bench) = contained() else { return };
     let lease = bench.roots.lease(7);
     // Remove one of the view's directories after the agent has prepared it but before the supervisor uses it.
@@ -280,7 +280,7 @@ async fn what_cannot_be_contained_is_not_run() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_namespace_outlives_its_first_process_or_its_supervisor() {
+async fn killing_init_or_the_supervisor_kills_the_whole_namespace() {
     let Some(bench) = contained() else { return };
     let script = "setsid sh -c \"trap '' TERM HUP; sleep 1000 & wait\" & sleep 1000";
     for (epoch, kill_supervisor) in [(7, true), (8, false)] {
@@ -341,8 +341,8 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
 }
 
 #[tokio::test]
-async fn what_a_user_leaves_in_shared_places_is_its_workers() {
-    let Some(bench) = owned() else { return };
+async fn cleaning_removes_the_job_users_files_from_shared_directories() {
+    let Some(bench) = with_dedicated_user() else { return };
     let uid = bench.roots.uid().unwrap();
     let name = format!("remuda-owned-{}", std::process::id());
     let script = format!(
@@ -374,10 +374,10 @@ async fn what_a_user_leaves_in_shared_places_is_its_workers() {
 }
 
 #[tokio::test]
-async fn what_was_left_before_namespaces_were_there_is_found_with_them() {
-    let Some(bench) = owned() else { return };
+async fn cleans_up_leftovers_from_before_namespaces_were_enabled() {
+    let Some(bench) = with_dedicated_user() else { return };
     let left = format!("/tmp/remuda-before-{}", std::process::id());
-    assert_eq!(said(&bench, 7, &format!("echo x > {left}")).await, "");
+    assert_eq!(job_output(&bench, 7, &format!("echo x > {left}")).await, "");
     let again = bench.again(&[]);
     if !again.host().capabilities().namespaces {
         return skip("no namespaces here");
@@ -392,7 +392,7 @@ async fn what_was_left_before_namespaces_were_there_is_found_with_them() {
 
 #[tokio::test]
 async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
-    let Some(bench) = owned() else { return };
+    let Some(bench) = with_dedicated_user() else { return };
     use std::os::unix::process::CommandExt;
     let uid = bench.roots.uid().unwrap();
     // Start a process like one of the user's cron jobs: outside the supervisor's tree, cgroup and directories, and
@@ -414,8 +414,8 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
 }
 
 #[tokio::test]
-async fn a_mark_of_another_workers_user_proves_nothing() {
-    let Some(bench) = owned() else { return };
+async fn ignores_a_mark_forged_by_another_workers_user() {
+    let Some(bench) = with_dedicated_user() else { return };
     use std::os::unix::process::CommandExt;
     let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     let uid = other.uid().unwrap();
@@ -436,9 +436,9 @@ async fn a_mark_of_another_workers_user_proves_nothing() {
 
 /// A chain of short-lived processes that each fork the next, too quickly to be caught in a listing. Holds their process
 /// group.
-struct Chain(rustix::process::Pid);
+struct ForkChain(rustix::process::Pid);
 
-impl Chain {
+impl ForkChain {
     fn of(uid: u32) -> Self {
         use std::os::unix::process::CommandExt;
         let mut chain = std::process::Command::new("perl");
@@ -450,66 +450,66 @@ impl Chain {
         Self(group)
     }
 
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         rustix::process::test_kill_process_group(self.0).is_ok()
     }
 }
 
-impl Drop for Chain {
+impl Drop for ForkChain {
     fn drop(&mut self) {
         let _ = rustix::process::kill_process_group(self.0, Signal::KILL);
     }
 }
 
 #[tokio::test]
-async fn who_forks_without_end_keeps_only_his_own_worker_from_use() {
-    for bench in [owned(), contained()].into_iter().flatten() {
+async fn fork_chain_does_not_block_cleaning_of_other_workers() {
+    for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
-        let chains = [()].map(|()| Chain::of(other.uid().unwrap()));
-        assert_eq!(said(&bench, 7, "echo x").await, "x\n");
+        let chains = [()].map(|()| ForkChain::of(other.uid().unwrap()));
+        assert_eq!(job_output(&bench, 7, "echo x").await, "x\n");
         let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-        assert!(chains.iter().all(Chain::goes_on));
+        assert!(chains.iter().all(ForkChain::is_running));
     }
 }
 
 #[tokio::test]
-async fn a_chain_of_the_workers_own_user_is_ended() {
-    let Some(bench) = owned() else { return };
-    let chain = Chain::of(bench.roots.uid().unwrap());
-    assert!(chain.goes_on());
+async fn cleaning_kills_a_fork_chain_of_the_workers_user() {
+    let Some(bench) = with_dedicated_user() else { return };
+    let chain = ForkChain::of(bench.roots.uid().unwrap());
+    assert!(chain.is_running());
     let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     // Exited processes remain visible until their parent reaps them.
-    until("the chain's end", || !chain.goes_on()).await;
+    until("the chain's end", || !chain.is_running()).await;
 }
 
 #[tokio::test]
-async fn what_a_job_gives_the_kernel_to_keep_is_not_there_for_the_next() {
+async fn kernel_keys_do_not_reach_the_next_job() {
     let [add, request] = if cfg!(target_arch = "x86_64") { [248, 249] } else { [217, 218] };
-    for bench in [owned(), contained()].into_iter().flatten() {
+    for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
         let perl = |code: &str| format!("perl -e '{code}'");
         let names = r#"my ($kind, $name, $value) = ("user", "remuda-left", "secret");"#;
         // Test both the user keyring and the session keyring.
         for ring in [-4, -3] {
             let add = perl(&format!(r#"{names} syscall({add}, $kind, $name, $value, 6, {ring})"#));
-            said(&bench, 7, &add).await;
+            job_output(&bench, 7, &add).await;
             cleanup::whole_in_a_test(&bench.roots, 8).await;
             let found = perl(&format!("{names} print syscall({request}, $kind, $name, 0, 0)"));
-            assert_eq!(said(&bench, 9, &found).await, "-1", "in {ring}");
+            assert_eq!(job_output(&bench, 9, &found).await, "-1", "in {ring}");
             cleanup::whole_in_a_test(&bench.roots, 10).await;
         }
     }
 }
 
 #[tokio::test]
-async fn each_shortfall_is_told_and_jobs_run_all_the_same() {
+async fn reports_missing_capabilities_and_still_runs_jobs() {
     let root = rustix::process::geteuid().is_root();
     for without in [&["own-uid"][..], &["namespaces"], &["own-uid", "namespaces"], &["root"]] {
         let bench = Bench::in_open_folder(without);
         let missing = capabilities(&bench).missing();
         assert!(without.iter().all(|name| missing.contains(&(*name).to_owned())), "{missing:?}");
-        let printed = said(&bench, 7, "id -u").await;
+        let printed = job_output(&bench, 7, "id -u").await;
         let own = rustix::process::geteuid().as_raw();
         assert_eq!(printed.trim().parse(), Ok(bench.roots.uid().unwrap_or(own)));
         assert_eq!(bench.roots.uid().is_some(), root && without == ["namespaces"]);
@@ -520,7 +520,7 @@ async fn each_shortfall_is_told_and_jobs_run_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_folder_that_the_user_could_not_reach_is_a_shortfall() {
+async fn unreachable_state_directory_disables_dedicated_users() {
     // Without namespaces, the job has no other path to its directories.
     let place = tempfile::tempdir().unwrap();
     fs::set_permissions(place.path(), fs::Permissions::from_mode(0o700)).unwrap();
@@ -533,5 +533,5 @@ async fn a_folder_that_the_user_could_not_reach_is_a_shortfall() {
     let Some(_) = contained() else { return };
     let bench = Bench::within(place.path(), &[]);
     assert!(bench.roots.uid().is_some(), "with them there is");
-    assert_eq!(said(&bench, 7, "pwd").await.trim(), bench.roots.lease(7).ways().work.display().to_string());
+    assert_eq!(job_output(&bench, 7, "pwd").await.trim(), bench.roots.lease(7).ways().work.display().to_string());
 }

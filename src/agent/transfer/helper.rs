@@ -64,27 +64,27 @@ pub(crate) fn to_word(text: &OsStr) -> OsString {
 /// 1 if any file was not copied.
 pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let mut report = Report::new(|line| log::say(&line));
-    let done = match task {
+    let result = match task {
         Task::Send => send(paths, &mut report),
-        Task::Receive { into_folder } => take(paths, into_folder, &mut report),
-        Task::Project => take_project(),
+        Task::Receive { into_folder } => receive_files(paths, into_folder, &mut report),
+        Task::Project => receive_project(),
         Task::Results => {
             let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
-            output().and_then(|to| project::send_results(&here(), paths, limit, to, &mut report))
+            output().and_then(|to| project::send_results(&project_location(), paths, limit, to, &mut report))
         }
     };
-    if let Err(error) = &done
+    if let Err(error) = &result
         && error.kind() != ErrorKind::BrokenPipe
     {
         log::say(&error.to_string());
     }
-    ExitCode::from(u8::from(done.is_err() || report.failures() > 0))
+    ExitCode::from(u8::from(result.is_err() || report.failures() > 0))
 }
 
 fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
     let mut sender = Sender::new(output()?, report);
     for path in paths {
-        let path = at_home(path);
+        let path = expand_home(path);
         let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand(&path) };
         for path in if found.is_empty() { vec![path] } else { found } {
             sender.send(&path)?;
@@ -93,35 +93,35 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
     sender.finish()
 }
 
-fn take(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Result<()> {
-    let path = at_home(paths.first().map_or(OsStr::new("."), OsString::as_os_str));
-    let input = Input { stopped: stopped()? };
-    widen(rustix::stdio::stdin());
+fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Result<()> {
+    let path = expand_home(paths.first().map_or(OsStr::new("."), OsString::as_os_str));
+    let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
+    enlarge_pipe(rustix::stdio::stdin());
     let target = Target { path, into_folder, confined: true };
-    receive(&target, BufReader::with_capacity(limits::DATA, input), report)
+    receive(&target, BufReader::with_capacity(limits::MAX_DATA_BYTES, input), report)
 }
 
-fn take_project() -> io::Result<()> {
-    let input = Input { stopped: stopped()? };
-    widen(rustix::stdio::stdin());
-    project::receive(&here(), input, output()?)
+fn receive_project() -> io::Result<()> {
+    let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
+    enlarge_pipe(rustix::stdio::stdin());
+    project::receive(&project_location(), input, output()?)
 }
 
 /// Returns the location of the current job's project.
-fn here() -> project::Place {
+fn project_location() -> project::ProjectLocation {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
-    project::Place { folder: ".".into(), list: at_home(OsStr::new("~/.cache/remuda/project")), lease }
+    project::ProjectLocation { folder: ".".into(), list: expand_home(OsStr::new("~/.cache/remuda/project")), lease }
 }
 
 /// Returns standard output as a file, bypassing line buffering.
 fn output() -> io::Result<std::fs::File> {
     let stdout = rustix::stdio::stdout();
-    widen(stdout);
+    enlarge_pipe(stdout);
     Ok(stdout.try_clone_to_owned()?.into())
 }
 
 /// Expands a leading `~` to the job's home directory, as a shell would.
-fn at_home(path: &OsStr) -> PathBuf {
+fn expand_home(path: &OsStr) -> PathBuf {
     let rest = match path.as_bytes() {
         b"~" => Some(&b""[..]),
         bytes => bytes.strip_prefix(b"~/"),
@@ -133,21 +133,21 @@ fn at_home(path: &OsStr) -> PathBuf {
 }
 
 /// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
-fn widen(pipe: std::os::fd::BorrowedFd<'_>) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
+fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>) {
+    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BYTES);
 }
 
 /// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before
 /// the process exits.
-struct Input {
-    stopped: io::PipeReader,
+struct InterruptibleStdin {
+    interrupt_pipe: io::PipeReader,
 }
 
-impl Read for Input {
+impl Read for InterruptibleStdin {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let stdin = rustix::stdio::stdin();
         loop {
-            let mut ends = [PollFd::new(&stdin, PollFlags::IN), PollFd::new(&self.stopped, PollFlags::IN)];
+            let mut ends = [PollFd::new(&stdin, PollFlags::IN), PollFd::new(&self.interrupt_pipe, PollFlags::IN)];
             match rustix::event::poll(&mut ends, None) {
                 Err(Errno::INTR) => continue,
                 polled => polled?,
@@ -164,8 +164,8 @@ impl Read for Input {
 }
 
 /// Returns a pipe that reaches EOF when SIGINT, SIGTERM or SIGHUP arrives.
-fn stopped() -> io::Result<io::PipeReader> {
-    let (stopped, stop) = io::pipe()?;
+fn interrupt_pipe() -> io::Result<io::PipeReader> {
+    let (interrupt_pipe, stop) = io::pipe()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let [mut interrupt, mut terminate, mut hang_up] = {
         let _inside = runtime.enter();
@@ -181,5 +181,5 @@ fn stopped() -> io::Result<io::PipeReader> {
         });
         drop(stop);
     });
-    Ok(stopped)
+    Ok(interrupt_pipe)
 }

@@ -45,17 +45,17 @@ pub use send::{Sender, name_of};
 
 mod limits {
     /// The size of the write buffer, which matches what one call carries to a worker.
-    pub(super) const PIECE: usize = 512 << 10;
+    pub(super) const WRITE_BUFFER_BYTES: usize = 512 << 10;
     /// The maximum file content in one part. Two such parts fit in the write buffer.
-    pub(super) const DATA: usize = 250 << 10;
+    pub(super) const MAX_DATA_BYTES: usize = 250 << 10;
     /// The largest part that is accepted: the most content that the protocol allows, plus some overhead.
-    pub(super) const PART: usize = (1 << 20) + (64 << 10);
+    pub(super) const MAX_PART_BYTES: usize = (1 << 20) + (64 << 10);
     /// The largest memory page size, which is the size that files in `/sys` report.
-    pub(super) const PAGE: u64 = 64 << 10;
+    pub(super) const MAX_PAGE_BYTES: u64 = 64 << 10;
     /// The maximum number of characters of a path to show in a message. Longer paths are shortened in the middle.
-    pub(super) const SHOWN: usize = 200;
+    pub(super) const MAX_SHOWN_CHARS: usize = 200;
     /// The buffer size of pipes to and from the helper, large enough that the two sides rarely wait for each other.
-    pub(super) const PIPE: usize = 1 << 20;
+    pub(super) const PIPE_BYTES: usize = 1 << 20;
 }
 
 /// Collects errors and warnings about individual files during a copy.
@@ -83,7 +83,7 @@ impl Report {
 
     fn failed(&mut self, path: &Path, why: impl Display) {
         self.failures += 1;
-        self.noted(path, why);
+        self.warn(path, why);
     }
 
     fn missing(&mut self, path: &Path) {
@@ -92,7 +92,7 @@ impl Report {
     }
 
     /// Reports a warning about a file, which does not count as a failure.
-    fn noted(&mut self, path: &Path, what: impl Display) {
+    fn warn(&mut self, path: &Path, what: impl Display) {
         (self.say)(format!("{}: {what}", shown(path)));
     }
 }
@@ -100,41 +100,41 @@ impl Report {
 /// Formats a path for a one-line message. The path is escaped and shortened, since a job may have chosen it.
 pub fn shown(path: &Path) -> String {
     let path = path.strip_prefix("./").ok().filter(|rest| !rest.as_os_str().is_empty()).unwrap_or(path);
-    let (text, end) = (path.to_string_lossy(), limits::SHOWN / 2);
-    let letters = text.chars().count();
-    if letters <= limits::SHOWN {
+    let (text, end) = (path.to_string_lossy(), limits::MAX_SHOWN_CHARS / 2);
+    let length = text.chars().count();
+    if length <= limits::MAX_SHOWN_CHARS {
         return escape::line(&text).into_owned();
     }
     let (first, last): (String, String) =
-        (text.chars().take(end).collect(), text.chars().skip(letters - end).collect());
+        (text.chars().take(end).collect(), text.chars().skip(length - end).collect());
     escape::line(&format!("{first}..{last}")).into_owned()
 }
 
 /// Returns an error's message without its OS error number.
-fn words(error: &io::Error) -> String {
+fn error_message(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_owned()
 }
 
 /// Prefixes an error with the path of the file that it concerns.
-fn at(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {}", shown(path), words(error)))
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {}", shown(path), error_message(error)))
 }
 
-fn other(path: &Path, what: &str) -> io::Error {
+fn path_error(path: &Path, what: &str) -> io::Error {
     io::Error::other(format!("{}: {what}", shown(path)))
 }
 
-fn path_of(bytes: Vec<u8>) -> PathBuf {
+fn path_from_bytes(bytes: Vec<u8>) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
 /// Returns `true` if a path is relative and cannot lexically escape its base directory: it consists only of ordinary
 /// names separated by single slashes.
 pub fn is_below(path: &[u8]) -> bool {
-    path.split(|byte| *byte == b'/').all(|name| is_plain(OsStr::from_bytes(name)))
+    path.split(|byte| *byte == b'/').all(|name| is_plain_name(OsStr::from_bytes(name)))
 }
 
-fn is_plain(name: &OsStr) -> bool {
+fn is_plain_name(name: &OsStr) -> bool {
     !matches!(name.as_bytes(), b"" | b"." | b"..") && !name.as_bytes().iter().any(|byte| matches!(byte, b'/' | 0))
 }

@@ -44,11 +44,11 @@ impl<R: BufRead> PartReader<R> {
     /// Reads the next length-delimited message of any type.
     pub(super) fn message<M: Message + Default>(&mut self) -> io::Result<M> {
         let length = self.length()?;
-        if length > limits::PART {
+        if length > limits::MAX_PART_BYTES {
             return Err(io::Error::new(ErrorKind::InvalidData, "this is no copy: a part of it is too long"));
         }
         self.bytes.resize(length, 0);
-        self.from.read_exact(&mut self.bytes).map_err(cut)?;
+        self.from.read_exact(&mut self.bytes).map_err(explain_eof)?;
         let message = M::decode(&self.bytes[..]);
         message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {error}")))
     }
@@ -57,7 +57,7 @@ impl<R: BufRead> PartReader<R> {
         let mut length = 0;
         for shift in (0..32).step_by(7) {
             let mut byte = [0];
-            self.from.read_exact(&mut byte).map_err(cut)?;
+            self.from.read_exact(&mut byte).map_err(explain_eof)?;
             length |= usize::from(byte[0] & 0x7f) << shift;
             if byte[0] & 0x80 == 0 {
                 return Ok(length);
@@ -67,7 +67,7 @@ impl<R: BufRead> PartReader<R> {
     }
 }
 
-fn cut(error: io::Error) -> io::Error {
+fn explain_eof(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof => {
             io::Error::new(ErrorKind::UnexpectedEof, "the copy was cut short, so nothing was changed")

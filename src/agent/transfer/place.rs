@@ -25,15 +25,15 @@ use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::send::next_data;
-use super::{Report, Target, with_path, limits, shown, words};
+use super::{Report, Target, with_path, limits, shown, error_message};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Destination {
     /// An existing directory.
     Directory(PathBuf),
     /// A directory that is created if a file needs to go into it.
-    NewFolder(PathBuf),
+    NewDirectory(PathBuf),
     /// The exact path that the copied file or directory gets.
     Path(PathBuf),
     /// A pipe, device or open file, which can be written to but not replaced.
@@ -42,24 +42,24 @@ pub(super) enum Place {
 
 /// A top-level file or directory that has been received into the staging directory.
 #[derive(Debug)]
-pub(super) struct Arrived {
+pub(super) struct StagedEntry {
     /// The entry's path in the staging directory.
     pub(super) path: PathBuf,
     /// The entry's original name, which is empty if only its contents should be copied.
     pub(super) name: OsString,
 }
 
-impl Place {
+impl Destination {
     pub(super) fn find(target: &Target) -> io::Result<Self> {
         let path = &target.path;
-        let is_folder = path.as_os_str().as_bytes().ends_with(b"/");
+        let is_directory = path.as_os_str().as_bytes().ends_with(b"/");
         match fs::metadata(path) {
             Ok(found) if found.is_dir() => Ok(Self::Directory(path.clone())),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(at(path, &error)),
-            Err(_) if is_folder => Ok(Self::NewFolder(path.components().collect())),
-            _ if target.into_folder => Err(several(path)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(with_path(path, &error)),
+            Err(_) if is_directory => Ok(Self::NewDirectory(path.components().collect())),
+            _ if target.into_folder => Err(not_a_directory_error(path)),
             Ok(found) if !found.is_file() => Ok(Self::Stream(path.clone())),
-            _ => Ok(match behind_links(path).map_err(|error| at(path, &error))? {
+            _ => Ok(match behind_links(path).map_err(|error| with_path(path, &error))? {
                 Some(path) => Self::Path(path),
                 None => Self::Stream(path.clone()),
             }),
@@ -67,7 +67,7 @@ impl Place {
     }
 }
 
-fn several(path: &Path) -> io::Error {
+fn not_a_directory_error(path: &Path) -> io::Error {
     io::Error::other(format!("{} is no folder, and there are several files", shown(path)))
 }
 
@@ -92,15 +92,15 @@ impl<'a> Placer<'a> {
         Self { bounds: None, confined: target.confined, into_folder: target.into_folder, report }
     }
 
-    pub(super) fn place(mut self, place: &Place, arrived: Vec<Arrived>) -> io::Result<()> {
-        let into_folder = self.into_folder || arrived.len() > 1;
-        if let Place::Path(path) = place
+    pub(super) fn place(mut self, place: &Destination, staged: Vec<StagedEntry>) -> io::Result<()> {
+        let into_folder = self.into_folder || staged.len() > 1;
+        if let Destination::Path(path) = place
             && into_folder
         {
-            return Err(several(path));
+            return Err(not_a_directory_error(path));
         }
         let mut placed = HashSet::new();
-        for Arrived { path, name } in arrived {
+        for StagedEntry { path, name } in staged {
             let found = match fs::symlink_metadata(&path) {
                 Ok(found) => found,
                 // The file was incomplete, so it was removed and has already been reported.
@@ -112,17 +112,17 @@ impl<'a> Placer<'a> {
                 continue;
             }
             let to = match place {
-                Place::Directory(folder) => folder.join(&name),
-                Place::NewFolder(folder) if into_folder || !found.is_dir() => {
-                    fs::create_dir(folder).or_else(is_there).map_err(|error| at(folder, &error))?;
-                    folder.join(&name)
+                Destination::Directory(directory) => directory.join(&name),
+                Destination::NewDirectory(directory) if into_folder || !found.is_dir() => {
+                    fs::create_dir(directory).or_else(ignore_already_exists).map_err(|error| with_path(directory, &error))?;
+                    directory.join(&name)
                 }
-                Place::NewFolder(path) | Place::Path(path) | Place::Stream(path) => path.clone(),
+                Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path.clone(),
             };
             if self.confined {
                 let bounds = match place {
-                    Place::Directory(folder) => folder,
-                    Place::NewFolder(path) | Place::Path(path) | Place::Stream(path) => path,
+                    Destination::Directory(directory) => directory,
+                    Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path,
                 };
                 self.bounds = fs::canonicalize(bounds).ok();
             }
@@ -130,7 +130,7 @@ impl<'a> Placer<'a> {
                 // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
                     Ok(entries) => self.run(Step::Merge(entries, to, None)),
-                    Err(error) => self.report.failed(&to, words(&error)),
+                    Err(error) => self.report.failed(&to, error_message(&error)),
                 }
             } else {
                 self.run(Step::Put(path, to));
@@ -145,7 +145,7 @@ impl<'a> Placer<'a> {
             match step {
                 Step::Put(from, to) => match self.put(&from, &to) {
                     Ok(next) => steps.extend(next),
-                    Err(error) => self.report.failed(&to, words(&error)),
+                    Err(error) => self.report.failed(&to, error_message(&error)),
                 },
                 Step::Merge(mut entries, to, like) => match entries.next() {
                     Some(Ok(entry)) => {
@@ -153,10 +153,10 @@ impl<'a> Placer<'a> {
                         steps.push(Step::Merge(entries, to, like));
                         steps.push(next);
                     }
-                    Some(Err(error)) => self.report.failed(&to, words(&error)),
+                    Some(Err(error)) => self.report.failed(&to, error_message(&error)),
                     None => {
                         if let Some(like) = like {
-                            make_like(&to, &like);
+                            copy_metadata(&to, &like);
                         }
                     }
                 },
@@ -173,7 +173,7 @@ impl<'a> Placer<'a> {
         if old.is_symlink() && !new.is_symlink() {
             let real = behind_links(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
             let real = resolve(&real)?;
-            if !self.reaches(&real) {
+            if !self.may_follow_link_to(&real) {
                 let real = shown(&real);
                 return Err(io::Error::other(format!("is a link to {real}: name that one to have it written")));
             }
@@ -190,7 +190,7 @@ impl<'a> Placer<'a> {
     }
 
     /// Returns `true` if a symlink may be followed to `path`, which must have been resolved.
-    fn reaches(&self, path: &Path) -> bool {
+    fn may_follow_link_to(&self, path: &Path) -> bool {
         !self.confined || self.bounds.as_ref().is_some_and(|bounds| path.starts_with(bounds))
     }
 }
@@ -207,29 +207,29 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-fn is_there(error: io::Error) -> io::Result<()> {
+fn ignore_already_exists(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
 }
 
 fn merge(from: &Path, to: &Path, new: Metadata) -> io::Result<Step> {
     // Make the directory writable, since files are about to be moved out of it.
-    open_up(from, &new)?;
+    grant_owner_access(from, &new)?;
     Ok(Step::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
 }
 
 /// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
 /// changed.
-fn open_up(folder: &Path, found: &Metadata) -> io::Result<bool> {
+fn grant_owner_access(directory: &Path, found: &Metadata) -> io::Result<bool> {
     let is_closed = found.is_dir() && found.mode() & 0o700 != 0o700;
     if is_closed {
-        fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700))?;
+        fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700))?;
     }
     Ok(is_closed)
 }
 
 /// Moves a file or directory to a destination that is either free or may be replaced.
 fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
-    let was_closed = open_up(from, new)?;
+    let was_closed = grant_owner_access(from, new)?;
     match fs::rename(from, to) {
         Ok(()) => {
             if was_closed {
@@ -251,7 +251,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
                 set_times(to, new);
             } else {
                 rustix::fs::mkfifoat(CWD, to, Mode::RWXU).map_err(|_| error)?;
-                make_like(to, new);
+                copy_metadata(to, new);
             }
             Ok(None)
         }
@@ -269,13 +269,13 @@ pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<(
         let _ = fs::remove_file(to);
     }
     written?;
-    make_like(to, new);
+    copy_metadata(to, new);
     Ok(())
 }
 
 /// Copies a file's contents, preserving holes.
 pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
-    let (mut at, mut bytes) = (0, vec![0; limits::DATA]);
+    let (mut at, mut bytes) = (0, vec![0; limits::MAX_DATA_BYTES]);
     while at < size {
         // If the file system cannot report holes, treat everything as data.
         let Some((begin, end)) = next_data(from, at).unwrap_or(Some((at, size))) else { break };
@@ -294,7 +294,7 @@ pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> 
 }
 
 /// Sets a file's timestamps and permissions from `like`, ignoring errors.
-fn make_like(path: &Path, like: &Metadata) {
+fn copy_metadata(path: &Path, like: &Metadata) {
     set_times(path, like);
     let _ = fs::set_permissions(path, Permissions::from_mode(like.mode() & 0o1777));
 }

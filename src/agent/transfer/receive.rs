@@ -20,9 +20,9 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::parts::PartReader;
-use super::place::{Arrived, Place, Placer};
+use super::place::{StagedEntry, Destination, Placer};
 use super::stage::Stage;
-use super::{Report, at, is_plain, other, path_of, words};
+use super::{Report, with_path, is_plain_name, path_error, path_from_bytes, error_message};
 
 /// The destination of a copy.
 #[derive(Debug, Clone)]
@@ -44,20 +44,20 @@ pub struct Target {
 /// Fails if the stream is truncated or there is no space for the copy.
 pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::Result<()> {
     let mut parts = PartReader::new(from);
-    let place = Place::find(target)?;
-    let (folder, is_there) = match &place {
-        Place::Stream(path) => {
+    let place = Destination::find(target)?;
+    let (directory, target_exists) = match &place {
+        Destination::Stream(path) => {
             let opened = OpenOptions::new().write(true).truncate(true).open(path);
-            return stream(&mut parts, opened.map_err(|error| at(path, &error))?, path, report);
+            return stream(&mut parts, opened.map_err(|error| with_path(path, &error))?, path, report);
         }
-        Place::Directory(path) => (path.as_path(), true),
-        Place::Path(path) | Place::NewFolder(path) => (parent(path), path.exists()),
+        Destination::Directory(path) => (path.as_path(), true),
+        Destination::Path(path) | Destination::NewDirectory(path) => (parent(path), path.exists()),
     };
-    let stage = Stage::make(folder, is_there).map_err(|error| at(folder, &error))?;
-    let mut arrival = Arrival { stage: &stage, arrived: Vec::new(), open: Vec::new(), way: stage.0.clone(), report };
-    while arrival.take(parts.next()?)? {}
-    let arrived = arrival.arrived;
-    Placer::new(target, report).place(&place, arrived)
+    let stage = Stage::make(directory, target_exists).map_err(|error| with_path(directory, &error))?;
+    let mut incoming = IncomingCopy { stage: &stage, staged: Vec::new(), open: Vec::new(), current_path: stage.0.clone(), report };
+    while incoming.take(parts.next()?)? {}
+    let staged = incoming.staged;
+    Placer::new(target, report).place(&place, staged)
 }
 
 /// Receives a copy of a single file, writing its contents to `to` as they arrive.
@@ -86,10 +86,10 @@ fn stream(
     };
     loop {
         match parts.next()? {
-            Part::Begin(_) if has_begun => return Err(other(path, "takes one file")),
+            Part::Begin(_) if has_begun => return Err(path_error(path, "takes one file")),
             Part::Begin(file) if file.kind() == FileKind::File => has_begun = true,
             Part::Begin(_) => {
-                return Err(other(path, "takes a file, and no folder: `tar` on the worker writes one as a stream"));
+                return Err(path_error(path, "takes a file, and no folder: `tar` on the worker writes one as a stream"));
             }
             Part::Data(CopiedData { offset, data }) => {
                 fill(&mut to, &mut written, offset)?;
@@ -104,39 +104,39 @@ fn stream(
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The state of a copy that is being unpacked into its staging directory.
-struct Arrival<'a> {
+struct IncomingCopy<'a> {
     stage: &'a Stage,
-    arrived: Vec<Arrived>,
-    open: Vec<Open>,
+    staged: Vec<StagedEntry>,
+    open: Vec<OpenEntry>,
     /// The staging path of the innermost open file or directory.
-    way: PathBuf,
+    current_path: PathBuf,
     report: &'a mut Report,
 }
 
-struct Open {
+struct OpenEntry {
     file: CopiedFile,
     /// The open file, or `None` if the entry is not a regular file or could not be created.
     content: Option<File>,
-    is_made: bool,
+    is_created: bool,
 }
 
-impl Arrival<'_> {
+impl IncomingCopy<'_> {
     /// Handles one part of the stream. Returns `false` at the end of the copy.
     fn take(&mut self, part: Part) -> io::Result<bool> {
         match part {
             Part::Begin(file) => self.begin(file)?,
             Part::Data(CopiedData { offset, data }) => {
-                if let Some(Open { content: Some(content), .. }) = self.open.last() {
-                    content.write_all_at(&data, offset).map_err(|error| self.no_room(&error))?;
+                if let Some(OpenEntry { content: Some(content), .. }) = self.open.last() {
+                    content.write_all_at(&data, offset).map_err(|error| self.entry_error(&error))?;
                 }
             }
             Part::End(end) => self.end(&end)?,
             Part::Done(_) if self.open.is_empty() => return Ok(false),
-            Part::Done(_) => return Err(bad("it ends within a file")),
+            Part::Done(_) => return Err(invalid_stream("it ends within a file")),
         }
         Ok(true)
     }
@@ -144,23 +144,23 @@ impl Arrival<'_> {
     fn begin(&mut self, mut file: CopiedFile) -> io::Result<()> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
-            Some(open) if open.file.kind() != FileKind::Folder => return Err(bad("a file is within a file")),
-            Some(_) if !is_plain(&name) => return Err(bad("a name is none")),
-            Some(open) if !open.is_made => {
-                self.open.push(Open { file, content: None, is_made: false });
-                self.way.push(name);
+            Some(open) if open.file.kind() != FileKind::Folder => return Err(invalid_stream("a file is within a file")),
+            Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a name is none")),
+            Some(open) if !open.is_created => {
+                self.open.push(OpenEntry { file, content: None, is_created: false });
+                self.current_path.push(name);
                 return Ok(());
             }
-            Some(_) => self.way.push(name),
+            Some(_) => self.current_path.push(name),
             // A top-level entry may have an empty name, meaning that only its contents are copied.
-            None if name.is_empty() || is_plain(&name) => {
-                self.way.push(self.arrived.len().to_string());
-                self.arrived.push(Arrived { path: self.way.clone(), name });
+            None if name.is_empty() || is_plain_name(&name) => {
+                self.current_path.push(self.staged.len().to_string());
+                self.staged.push(StagedEntry { path: self.current_path.clone(), name });
             }
-            None => return Err(bad("a name is none")),
+            None => return Err(invalid_stream("a name is none")),
         }
         let made = self.make(&file);
-        let is_made = made.is_ok();
+        let is_created = made.is_ok();
         let content = match made {
             Ok(content) => content,
             // Report and skip a path that is too long, or a symlink or pipe that this file system does not support.
@@ -168,25 +168,25 @@ impl Arrival<'_> {
                 if error.kind() == ErrorKind::InvalidFilename
                     || !matches!(file.kind(), FileKind::File | FileKind::Folder) =>
             {
-                self.report.failed(&self.shown(), words(&error));
+                self.report.failed(&self.shown(), error_message(&error));
                 None
             }
-            Err(error) => return Err(self.no_room(&error)),
+            Err(error) => return Err(self.entry_error(&error)),
         };
-        self.open.push(Open { file, content, is_made });
+        self.open.push(OpenEntry { file, content, is_created });
         Ok(())
     }
 
     /// Creates the entry that has just begun, accessible only to its owner until it is complete.
     fn make(&self, file: &CopiedFile) -> io::Result<Option<File>> {
-        let path = &self.way;
+        let path = &self.current_path;
         match file.kind() {
             FileKind::File => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(Some),
             FileKind::Folder => fs::DirBuilder::new().mode(0o700).create(path).map(|()| None),
-            FileKind::Link => std::os::unix::fs::symlink(path_of(file.target.clone()), path).map(|()| None),
+            FileKind::Link => std::os::unix::fs::symlink(path_from_bytes(file.target.clone()), path).map(|()| None),
             FileKind::Pipe => Ok(rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).map(|()| None)?),
             FileKind::Same => {
-                let first = self.earlier(&path_of(file.target.clone()))?;
+                let first = self.hard_link_source(&path_from_bytes(file.target.clone()))?;
                 // Fall back to copying, since not all file systems support hard links.
                 fs::hard_link(&first, path).or_else(|_| fs::copy(&first, path).map(drop)).map(|()| None)
             }
@@ -197,28 +197,28 @@ impl Arrival<'_> {
     }
 
     /// Returns the staging path of an earlier file of this copy, given its path within the copy.
-    fn earlier(&self, path: &Path) -> io::Result<PathBuf> {
-        let mut found = self.arrived.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
+    fn hard_link_source(&self, path: &Path) -> io::Result<PathBuf> {
+        let mut found = self.staged.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
         for name in path.iter() {
-            if !is_plain(name) || !fs::symlink_metadata(&found)?.is_dir() {
-                return Err(bad("another name is for no file of the copy"));
+            if !is_plain_name(name) || !fs::symlink_metadata(&found)?.is_dir() {
+                return Err(invalid_stream("another name is for no file of the copy"));
             }
             found.push(name);
         }
-        if fs::symlink_metadata(&found)?.is_file() { Ok(found) } else { Err(bad("another name is for no file")) }
+        if fs::symlink_metadata(&found)?.is_file() { Ok(found) } else { Err(invalid_stream("another name is for no file")) }
     }
 
     fn end(&mut self, end: &CopiedEnd) -> io::Result<()> {
-        let Some(Open { file, content, is_made }) = self.open.pop() else { return Err(bad("it ends twice")) };
-        if end.cut && is_made {
-            fs::remove_file(&self.way)?;
-        } else if is_made {
+        let Some(OpenEntry { file, content, is_created }) = self.open.pop() else { return Err(invalid_stream("it ends twice")) };
+        if end.cut && is_created {
+            fs::remove_file(&self.current_path)?;
+        } else if is_created {
             if let Some(content) = &content {
-                content.set_len(end.size).map_err(|error| self.no_room(&error))?;
+                content.set_len(end.size).map_err(|error| self.entry_error(&error))?;
             }
             self.finish(&file, content.as_ref());
         }
-        self.way.pop();
+        self.current_path.pop();
         Ok(())
     }
 
@@ -232,31 +232,31 @@ impl Arrival<'_> {
             let times = Timestamps { last_access: time, last_modification: time };
             let _ = match content {
                 Some(content) => rustix::fs::futimens(content, &times),
-                None => rustix::fs::utimensat(CWD, &self.way, &times, AtFlags::SYMLINK_NOFOLLOW),
+                None => rustix::fs::utimensat(CWD, &self.current_path, &times, AtFlags::SYMLINK_NOFOLLOW),
             };
         }
         let mode = Permissions::from_mode(file.mode & 0o1777);
         let _ = match (content, file.kind()) {
             (Some(content), _) => content.set_permissions(mode),
             (None, FileKind::Link) => Ok(()),
-            (None, _) => fs::set_permissions(&self.way, mode),
+            (None, _) => fs::set_permissions(&self.current_path, mode),
         };
     }
 
-    fn no_room(&self, error: &io::Error) -> io::Error {
-        at(&self.shown(), error)
+    fn entry_error(&self, error: &io::Error) -> io::Error {
+        with_path(&self.shown(), error)
     }
 
     /// Returns the current entry's path within the copy, for messages.
     fn shown(&self) -> PathBuf {
-        let inner = self.way.strip_prefix(&self.stage.0).unwrap_or(&self.way);
+        let inner = self.current_path.strip_prefix(&self.stage.0).unwrap_or(&self.current_path);
         let mut names = inner.iter();
         names.next();
-        let outermost = self.arrived.last().map_or(OsStr::new(""), |arrived| &arrived.name);
+        let outermost = self.staged.last().map_or(OsStr::new(""), |staged| &staged.name);
         Path::new(outermost).join(names.as_path())
     }
 }
 
-fn bad(why: &str) -> io::Error {
+fn invalid_stream(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {why}"))
 }

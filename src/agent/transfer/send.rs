@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKi
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::{Report, limits, parts, stage, words};
+use super::{Report, limits, parts, stage, error_message};
 
 /// Returns the name that a copy of `path` gets in the destination directory. The name is empty if only the contents
 /// should be copied, as for `dir/.`.
@@ -40,17 +40,17 @@ pub struct Sender<'a, W> {
 }
 
 /// A directory that is being walked.
-struct Open {
+struct OpenDirectory {
     path: PathBuf,
     entries: ReadDir,
     /// The length of the parent's path in the copy.
-    above: usize,
+    parent_length: usize,
 }
 
 impl<'a, W: Write> Sender<'a, W> {
     /// Creates a sender that writes to the stream `to`.
     pub fn new(to: W, report: &'a mut Report) -> Self {
-        Self { to, buffer: Vec::with_capacity(limits::PIECE), report, sent: HashMap::new() }
+        Self { to, buffer: Vec::with_capacity(limits::WRITE_BUFFER_BYTES), report, sent: HashMap::new() }
     }
 
     /// Sends a file or directory, following `path` if it is a symlink. Unreadable files are reported and skipped.
@@ -62,19 +62,19 @@ impl<'a, W: Write> Sender<'a, W> {
         let name = name_of(path);
         self.sent.clear();
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => self.folder(path, name, &found),
+            Ok(found) if found.is_dir() => self.directory(path, name, &found),
             Ok(found) if found.is_file() => self.file(path, name, false),
             // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
                 Ok(file) => self.stream(path, name, file),
-                Err(error) => self.failed(path, &words(&error)),
+                Err(error) => self.failed(path, &error_message(&error)),
             },
             Ok(_) => self.failed(path, "is a socket"),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.report.missing(path);
                 Ok(())
             }
-            Err(error) => self.failed(path, &words(&error)),
+            Err(error) => self.failed(path, &error_message(&error)),
         }
     }
 
@@ -87,14 +87,14 @@ impl<'a, W: Write> Sender<'a, W> {
         let begin =
             CopiedFile { name: name.into_vec(), kind: FileKind::File.into(), mode: 0o644, ..Default::default() };
         self.add(Part::Begin(begin))?;
-        self.all_of(path, from)
+        self.send_until_eof(path, from)
     }
 
     /// Sends the contents of a file of unknown size, followed by its end marker.
-    fn all_of(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
+    fn send_until_eof(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
         let mut offset = 0;
         loop {
-            let mut data = vec![0; limits::DATA];
+            let mut data = vec![0; limits::MAX_DATA_BYTES];
             match from.read(&mut data) {
                 Ok(0) => return self.add(Part::End(CopiedEnd { size: offset, cut: false })),
                 Ok(length) => {
@@ -106,7 +106,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.report.failed(path, words(&error));
+                    self.report.failed(path, error_message(&error));
                     return self.add(Part::End(CopiedEnd { size: offset, cut: true }));
                 }
             }
@@ -132,7 +132,7 @@ impl<'a, W: Write> Sender<'a, W> {
 
     fn add(&mut self, part: Part) -> io::Result<()> {
         parts::add(part, &mut self.buffer);
-        if self.buffer.len() + limits::DATA > limits::PIECE { self.flush() } else { Ok(()) }
+        if self.buffer.len() + limits::MAX_DATA_BYTES > limits::WRITE_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn failed(&mut self, path: &Path, why: &str) -> io::Result<()> {
@@ -140,70 +140,70 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn folder(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
+    fn directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
         // The current path in the copy, which later hard links refer to.
-        let mut way = Vec::new();
-        let mut open: Vec<Open> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
-        while let Some(folder) = open.last_mut() {
-            let entry = match folder.entries.next() {
+        let mut copy_path = Vec::new();
+        let mut open: Vec<OpenDirectory> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
+        while let Some(directory) = open.last_mut() {
+            let entry = match directory.entries.next() {
                 Some(Ok(entry)) => entry,
                 Some(Err(error)) => {
-                    self.report.failed(&folder.path, words(&error));
+                    self.report.failed(&directory.path, error_message(&error));
                     continue;
                 }
                 None => {
-                    way.truncate(folder.above);
+                    copy_path.truncate(directory.parent_length);
                     open.pop();
                     self.end(0)?;
                     continue;
                 }
             };
             let (path, name) = (entry.path(), entry.file_name());
-            if stage::is_one(&name) {
+            if stage::is_staging_name(&name) {
                 // Skip the staging directory of another copy that is in progress.
                 continue;
             }
-            let above = way.len();
-            way.extend_from_slice(if above == 0 { b"" } else { b"/" });
-            way.extend_from_slice(name.as_bytes());
+            let parent_length = copy_path.len();
+            copy_path.extend_from_slice(if parent_length == 0 { b"" } else { b"/" });
+            copy_path.extend_from_slice(name.as_bytes());
             match fs::symlink_metadata(&path) {
                 Ok(found) if found.is_dir() => {
-                    if let Some(entered) = self.enter(path, name, &found, above)? {
+                    if let Some(entered) = self.enter(path, name, &found, parent_length)? {
                         open.push(entered);
                         continue;
                     }
                 }
-                Ok(found) => self.entry(&path, name, &found, &way)?,
-                Err(error) => self.missed(&path, &error),
+                Ok(found) => self.entry(&path, name, &found, &copy_path)?,
+                Err(error) => self.report_unreadable(&path, &error),
             }
-            way.truncate(above);
+            copy_path.truncate(parent_length);
         }
         Ok(())
     }
 
-    fn enter(&mut self, path: PathBuf, name: OsString, found: &Metadata, above: usize) -> io::Result<Option<Open>> {
+    fn enter(&mut self, path: PathBuf, name: OsString, found: &Metadata, parent_length: usize) -> io::Result<Option<OpenDirectory>> {
         match fs::read_dir(&path) {
             Ok(entries) => {
                 self.begin(name, FileKind::Folder, found, Vec::new())?;
-                Ok(Some(Open { path, entries, above }))
+                Ok(Some(OpenDirectory { path, entries, parent_length }))
             }
             Err(error) => {
-                self.missed(&path, &error);
+                self.report_unreadable(&path, &error);
                 Ok(None)
             }
         }
     }
 
     /// Reports an unreadable entry. If it was deleted after its directory was listed, this is only a warning.
-    fn missed(&mut self, path: &Path, error: &io::Error) {
+    fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
         match error.kind() {
-            ErrorKind::NotFound => self.report.noted(path, "was removed meanwhile"),
-            _ => self.report.failed(path, words(error)),
+            ErrorKind::NotFound => self.report.warn(path, "was removed meanwhile"),
+            _ => self.report.failed(path, error_message(error)),
         }
     }
 
     /// Sends a directory entry that is not itself a directory.
-    fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, way: &[u8]) -> io::Result<()> {
+    fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, copy_path: &[u8]) -> io::Result<()> {
         let kind = found.file_type();
         if kind.is_symlink() {
             match fs::read_link(path) {
@@ -211,14 +211,14 @@ impl<'a, W: Write> Sender<'a, W> {
                     self.begin(name, FileKind::Link, found, target.into_os_string().into_vec())?;
                     return self.end(0);
                 }
-                Err(error) => self.missed(path, &error),
+                Err(error) => self.report_unreadable(path, &error),
             }
         } else if kind.is_fifo() {
             self.begin(name, FileKind::Pipe, found, Vec::new())?;
             return self.end(0);
         } else if !kind.is_file() {
             self.report
-                .noted(path, if kind.is_socket() { "is a socket, and left out" } else { "is a device, and left out" });
+                .warn(path, if kind.is_socket() { "is a socket, and left out" } else { "is a device, and left out" });
         } else if found.nlink() > 1 {
             let file = (found.dev(), found.ino());
             if let Some(first) = self.sent.get(&file).cloned() {
@@ -226,7 +226,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 return self.end(0);
             }
             self.file(path, name, true)?;
-            self.sent.insert(file, way.to_vec());
+            self.sent.insert(file, copy_path.to_vec());
         } else {
             return self.file(path, name, true);
         }
@@ -254,14 +254,14 @@ impl<'a, W: Write> Sender<'a, W> {
             Ok(opened) if opened.1.is_file() => opened,
             Ok(_) => return self.failed(path, "has become another kind of file"),
             Err(error) if listed => {
-                self.missed(path, &error);
+                self.report_unreadable(path, &error);
                 return Ok(());
             }
-            Err(error) => return self.failed(path, &words(&error)),
+            Err(error) => return self.failed(path, &error_message(&error)),
         };
         self.begin(name, FileKind::File, &found, Vec::new())?;
         if is_generated(&file, &found) {
-            return self.all_of(path, file);
+            return self.send_until_eof(path, file);
         }
         match self.content(&file, &found)? {
             Ok(size) => {
@@ -270,12 +270,12 @@ impl<'a, W: Write> Sender<'a, W> {
                     (now.len(), now.mtime(), now.mtime_nsec()) == (found.len(), found.mtime(), found.mtime_nsec())
                 };
                 if size != found.len() || !now.is_some_and(|now| is_same(&now)) {
-                    self.report.noted(path, "changed while it was copied");
+                    self.report.warn(path, "changed while it was copied");
                 }
                 self.end(size)
             }
             Err(error) => {
-                self.report.failed(path, words(&error));
+                self.report.failed(path, error_message(&error));
                 self.add(Part::End(CopiedEnd { size: 0, cut: true }))
             }
         }
@@ -298,7 +298,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 }
             }
             while at < until {
-                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::DATA);
+                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES);
                 let mut data = vec![0; wanted];
                 match rustix::io::pread(file, &mut data[..], at) {
                     Ok(0) => return Ok(Ok(at)),
@@ -320,7 +320,7 @@ impl<'a, W: Write> Sender<'a, W> {
 /// size of zero or one page, whatever it contains.
 fn is_generated(file: &File, found: &Metadata) -> bool {
     let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
-    found.blocks() == 0 && found.len() <= limits::PAGE && has_no_blocks()
+    found.blocks() == 0 && found.len() <= limits::MAX_PAGE_BYTES && has_no_blocks()
 }
 
 /// Returns the start and end of the next data region in a file, or `None` if only a hole remains.

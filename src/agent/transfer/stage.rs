@@ -20,9 +20,9 @@ const PREFIX: &str = ".remuda-";
 pub(super) struct Stage(pub(super) PathBuf);
 
 /// Returns `true` if this is the name of a staging directory.
-pub(super) fn is_one(name: &OsStr) -> bool {
-    let drawn = name.as_bytes().strip_prefix(PREFIX.as_bytes());
-    drawn.is_some_and(|drawn| drawn.len() == 32 && drawn.iter().all(u8::is_ascii_hexdigit))
+pub(super) fn is_staging_name(name: &OsStr) -> bool {
+    let suffix = name.as_bytes().strip_prefix(PREFIX.as_bytes());
+    suffix.is_some_and(|suffix| suffix.len() == 32 && suffix.iter().all(u8::is_ascii_hexdigit))
 }
 
 impl Stage {
@@ -30,15 +30,15 @@ impl Stage {
     ///
     /// If the target exists, it may be writable even though its directory is not. In that case this falls back to the
     /// system's temporary directory.
-    pub(super) fn make(folder: &Path, is_there: bool) -> io::Result<Self> {
+    pub(super) fn make(directory: &Path, target_exists: bool) -> io::Result<Self> {
         let name = format!("{PREFIX}{}", uuid::Uuid::new_v4().simple());
-        let make = |folder: &Path| {
-            let path = folder.join(&name);
+        let make = |directory: &Path| {
+            let path = directory.join(&name);
             DirBuilder::new().mode(0o700).create(&path).map(|()| Self(path))
         };
-        match make(folder) {
+        match make(directory) {
             Err(error)
-                if is_there && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
+                if target_exists && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
             {
                 make(&std::env::temp_dir()).map_err(|_| error)
             }
@@ -50,19 +50,19 @@ impl Stage {
 impl Drop for Stage {
     fn drop(&mut self) {
         if fs::remove_dir_all(&self.0).is_err() {
-            open_all(&self.0);
+            make_removable(&self.0);
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 }
 
 /// Makes every directory in a tree accessible to its owner, so that the tree can be removed.
-pub(super) fn open_all(folder: &Path) {
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        let _ = fs::set_permissions(&folder, Permissions::from_mode(0o700));
-        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-        folders.extend(
+pub(super) fn make_removable(directory: &Path) {
+    let mut pending = vec![directory.to_owned()];
+    while let Some(directory) = pending.pop() {
+        let _ = fs::set_permissions(&directory, Permissions::from_mode(0o700));
+        let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+        pending.extend(
             entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()),
         );
     }

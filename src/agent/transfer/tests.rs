@@ -97,7 +97,7 @@ fn a_folder_arrives_as_it_was() {
     let [holes, one, other] = ["holes", "deep/a", "same"].map(|name| there.join(name).metadata().unwrap());
     assert!(holes.blocks() < 1000 && one.ino() == other.ino());
     let names: Vec<_> = fs::read_dir(&there).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert!(!names.iter().any(|name| stage::is_one(name)), "{names:?}");
+    assert!(!names.iter().any(|name| stage::is_staging_name(name)), "{names:?}");
 }
 
 #[test]

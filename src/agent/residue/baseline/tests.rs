@@ -11,7 +11,7 @@ fn plan(kinds: &[Kind]) -> CleaningPlan {
 }
 
 #[test]
-fn residue_counts_where_a_step_answers_for_it() {
+fn residue_counts_only_if_a_plan_step_covers_it() {
     let before = pristine();
     let mut now = before.clone();
     now.processes.insert("sleep(7) by mark".to_owned());
@@ -30,7 +30,7 @@ fn residue_counts_where_a_step_answers_for_it() {
 }
 
 #[test]
-fn what_was_killed_before_a_job_is_passed_over_also_where_the_worker_has_a_user() {
+fn records_earlier_oom_kills_even_with_a_dedicated_user() {
     let bench = Bench::in_open_folder(&["cgroup"]);
     before_a_job(&bench.roots, &[]).unwrap();
     assert!(bench.roots.host().state().join("oom/ci.w-1.json").is_file(), "for user {:?}", bench.roots.uid());

@@ -4,16 +4,16 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
-use super::{contained, owned, said};
+use super::{contained, with_dedicated_user, job_output};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::host::trial::{Bench, skip};
 
 #[tokio::test]
 async fn standard_streams_can_be_opened_by_name() {
-    for bench in [contained(), owned()].into_iter().flatten() {
+    for bench in [contained(), with_dedicated_user()].into_iter().flatten() {
         let script = "echo out > /dev/stdout; echo out | tee /dev/stderr; echo err > /dev/stderr";
-        assert_eq!(said(&bench, 7, script).await, "out\nout\n");
+        assert_eq!(job_output(&bench, 7, script).await, "out\nout\n");
     }
 }
 
@@ -25,10 +25,10 @@ async fn an_agent_whose_files_are_its_own_makes_no_job_root() {
     }
     let uid = bench.roots.uid().expect("its jobs have a user all the same");
     assert_eq!(
-        said(&bench, 7, "umask; id -u; pwd; echo x > \"$HOME/x\"; stat -c %a \"$HOME/x\"").await.lines().count(),
+        job_output(&bench, 7, "umask; id -u; pwd; echo x > \"$HOME/x\"; stat -c %a \"$HOME/x\"").await.lines().count(),
         4
     );
-    assert!(said(&bench, 8, "id -u").await.starts_with(&uid.to_string()));
+    assert!(job_output(&bench, 8, "id -u").await.starts_with(&uid.to_string()));
 }
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn cores_are_written_on_request_where_the_working_folder_gets_them() {
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap();
     let stay = !pattern.starts_with(['/', '|']);
     let printed =
-        said(&bench, 7, "ulimit -c; if ulimit -c unlimited 2> /dev/null; then echo may; else echo never; fi").await;
+        job_output(&bench, 7, "ulimit -c; if ulimit -c unlimited 2> /dev/null; then echo may; else echo never; fi").await;
     assert_eq!(printed, if stay { "0\nmay\n" } else { "0\nnever\n" }, "{pattern}");
 }
 
@@ -55,7 +55,7 @@ async fn a_job_is_in_the_groups_that_it_was_given_and_in_no_other() {
         let bench = Bench::giving(&config, without);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let script = "id -G; grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | grep -vc 0000000000000000$; :";
-        assert_eq!(said(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
+        assert_eq!(job_output(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
         // What the group may open it may, too.
         let Ok(seen) = tempfile::tempdir_in("/run") else { return skip("no place that jobs see") };
         fs::set_permissions(seen.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -63,7 +63,7 @@ async fn a_job_is_in_the_groups_that_it_was_given_and_in_no_other() {
         fs::write(&device, "device").unwrap();
         chown(&device, Some(0), Some(4242)).unwrap();
         fs::set_permissions(&device, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
-        assert_eq!(said(&bench, 8, &format!("cat {}", device.display())).await, "device");
+        assert_eq!(job_output(&bench, 8, &format!("cat {}", device.display())).await, "device");
         let receipt = cleanup::whole_in_a_test(&bench.roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
@@ -76,7 +76,7 @@ async fn the_operator_says_how_many_processes_a_job_may_have() {
     if bench.roots.uid().is_none() {
         return skip("no users for jobs here");
     }
-    assert_eq!(said(&bench, 7, "grep 'Max processes' /proc/self/limits | awk '{print $3, $4}'").await, "777 777\n");
+    assert_eq!(job_output(&bench, 7, "grep 'Max processes' /proc/self/limits | awk '{print $3, $4}'").await, "777 777\n");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn a_daemon_that_answers_for_the_hosts_users_is_out_of_sight() {
         return skip("this host has such a daemon, or is not ours to change");
     }
     fs::write(folder.join("socket"), "").unwrap();
-    let printed = said(&bench, 7, "ls -A /run/nscd; id -un").await;
+    let printed = job_output(&bench, 7, "ls -A /run/nscd; id -un").await;
     fs::remove_dir_all(folder).unwrap();
     assert_eq!(printed, format!("remuda-{}\n", bench.roots.uid().unwrap()));
 }
@@ -96,7 +96,7 @@ async fn a_daemon_that_answers_for_the_hosts_users_is_out_of_sight() {
 /// there.
 #[tokio::test]
 async fn a_worker_of_an_older_release_gets_a_better_number_once_it_is_clean() {
-    if owned().is_none() {
+    if with_dedicated_user().is_none() {
         return;
     }
     const OLD: u32 = 0x7000_0000 + (77 << 16) + 1;
@@ -120,12 +120,12 @@ async fn a_worker_of_an_older_release_gets_a_better_number_once_it_is_clean() {
         });
         assert_eq!(bench.roots.uid(), Some(OLD));
         // Until it is clean it keeps its number, by which what is left of it is known.
-        assert_eq!(said(&bench, 6, "id -u").await, format!("{OLD}\n"));
+        assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD}\n"));
         let receipt = cleanup::whole_in_a_test(&bench.roots, 7).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(bench.roots.epochs().unwrap().is_empty());
         let printed =
-            said(&bench, 8, "id -u; echo x > f && tar --format=ustar -cf f.tar f && stat -c %u f.tar \"$HOME\"").await;
+            job_output(&bench, 8, "id -u; echo x > f && tar --format=ustar -cf f.tar f && stat -c %u f.tar \"$HOME\"").await;
         let roots = bench.roots.host().roots(bench.roots.worker()).unwrap();
         let uid = roots.uid().unwrap();
         assert!(uid < 1 << 21, "{uid}");

@@ -18,12 +18,12 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::bad;
-use super::files::{self, NewFile, Tree, above, as_path};
+use super::protocol_error;
+use super::files::{self, NewFile, Tree, parent_of, as_path};
 use super::index::{Hash, changed_at, hash_of};
 use super::stream::Reader;
 use crate::transfer::stage::Stage;
-use crate::transfer::{Report, at, pattern, shown, words};
+use crate::transfer::{Report, with_path, pattern, shown, error_message};
 
 /// The results to fetch, and where to put them.
 #[derive(Debug, Clone)]
@@ -50,25 +50,25 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
-            _ => return Err(bad("a part is out of place")),
+            _ => return Err(protocol_error("a part is out of place")),
         };
         let (kind, path) = (files::kind_of(&file)?, as_path(&file.path));
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::covers(asked, path)) {
-            return Err(bad(&format!("{} was not asked for", shown(path))));
+            return Err(protocol_error(&format!("{} was not asked for", shown(path))));
         }
         let stage = match prepare(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
-                report.failed(path, words(&error));
+                report.failed(path, error_message(&error));
                 from.content(|_| Ok(()))?;
                 continue;
             }
         };
         let new = stage.0.join("new");
-        let Some(hash) = take(&file, &new, &mut from, report)? else { continue };
-        match put(wanted, &mut tree, (&file, hash), &new, report) {
+        let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
+        match place_result(wanted, &mut tree, (&file, hash), &new, report) {
             Ok(written) => fetched.extend(written),
-            Err(error) => report.failed(path, words(&error)),
+            Err(error) => report.failed(path, error_message(&error)),
         }
     }
 }
@@ -79,34 +79,34 @@ fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("nothing is fetched into .git"));
     }
-    let folder = above(path).unwrap_or_default();
-    if !folder.is_empty() {
-        tree.make_folder(folder, &|_| Err(io::Error::other("is a file or a link here, and a folder on the worker")))?;
+    let directory = parent_of(path).unwrap_or_default();
+    if !directory.is_empty() {
+        tree.create_directory(directory, &|_| Err(io::Error::other("is a file or a link here, and a folder on the worker")))?;
     }
-    Stage::make(&tree.path(folder), false)
+    Stage::make(&tree.path(directory), false)
 }
 
 /// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
-fn take(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &mut Report) -> io::Result<Option<Hash>> {
+fn receive_result(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &mut Report) -> io::Result<Option<Hash>> {
     let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
-    let named = |error: io::Error| at(path, &error);
+    let with_context = |error: io::Error| with_path(path, &error);
     let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {
         let Some(target) = from.link()? else { return Ok(None) };
         if !stays_inside(path, as_path(&target)) {
             let target = shown(as_path(&target));
-            report.noted(path, format_args!("is a link to {target}, outside the project, and is left out"));
+            report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
             return Ok(None);
         }
         hasher.update(&target);
-        std::os::unix::fs::symlink(as_path(&target), new).map_err(named)?;
+        std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
         true
     } else {
-        let mut written = NewFile::create(new, file.mode).map_err(named)?;
+        let mut written = NewFile::create(new, file.mode).map_err(with_context)?;
         let is_whole = from.content(|data| {
             hasher.update(data);
-            written.write(data).map_err(named)
+            written.write(data).map_err(with_context)
         })?;
-        written.end().map_err(named)?;
+        written.end().map_err(with_context)?;
         is_whole
     };
     Ok(is_whole.then(|| hash_of(&hasher)))
@@ -122,7 +122,7 @@ fn stays_inside(link: &Path, target: &Path) -> bool {
 }
 
 /// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
-fn put(
+fn place_result(
     wanted: &Wanted,
     tree: &mut Tree,
     (file, hash): (&ProjectFile, Hash),
@@ -131,16 +131,16 @@ fn put(
 ) -> io::Result<Option<PathBuf>> {
     let (mut path, place) = (file.path.clone(), tree.path(&file.path));
     // Compare only the file type and the owner's executable bit.
-    let is_like = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
-    match tree.look(&path)? {
+    let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
+    match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
             return Err(io::Error::other("is a file on the worker, and none here"));
         }
-        Some(old) if is_like(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
+        Some(old) if has_same_mode(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
         Some(old) if changed_at(&old) > wanted.since => {
             path.extend_from_slice(wanted.suffix.as_bytes());
             let other = shown(as_path(&path));
-            report.noted(
+            report.warn(
                 as_path(&file.path),
                 format_args!("was changed here meanwhile, and stays: the job's is {other}"),
             );

@@ -15,8 +15,8 @@ use rustix::fs::{FileType, OFlags};
 
 use super::index::{Hash, hash_of};
 use super::stream::Writer;
-use super::{PATH_MAX, bad};
-use crate::transfer::{at, is_below, limits, stage};
+use super::{PATH_MAX, protocol_error};
+use crate::transfer::{with_path, is_below, limits, stage};
 
 /// Converts a path from its protocol form, which is raw bytes.
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
@@ -24,7 +24,7 @@ pub(super) fn as_path(bytes: &[u8]) -> &Path {
 }
 
 /// Returns a path's parent directory, or `None` for a top-level entry.
-pub(super) fn above(path: &[u8]) -> Option<&[u8]> {
+pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
@@ -33,7 +33,7 @@ pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
     let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
-    if is_known && is_path { Ok(kind) } else { Err(bad("a file has no proper path or kind")) }
+    if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has no proper path or kind")) }
 }
 
 /// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,
@@ -50,12 +50,12 @@ pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
 #[derive(Debug)]
 pub(super) struct Tree {
     top: PathBuf,
-    folders: HashSet<Vec<u8>>,
+    known_directories: HashSet<Vec<u8>>,
 }
 
 impl Tree {
     pub(super) fn new(top: &Path) -> Self {
-        Self { top: top.to_owned(), folders: HashSet::new() }
+        Self { top: top.to_owned(), known_directories: HashSet::new() }
     }
 
     pub(super) fn path(&self, path: &[u8]) -> PathBuf {
@@ -64,49 +64,49 @@ impl Tree {
 
     /// Returns the metadata at a path. Returns `None` if nothing is there, or if one of its parents is not a real
     /// directory.
-    pub(super) fn look(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
-        if let Some(folder) = above(path)
-            && !self.folders.contains(folder)
+    pub(super) fn metadata(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
+        if let Some(directory) = parent_of(path)
+            && !self.known_directories.contains(directory)
         {
-            if !self.look(folder)?.is_some_and(|found| found.is_dir()) {
+            if !self.metadata(directory)?.is_some_and(|found| found.is_dir()) {
                 return Ok(None);
             }
-            self.folders.insert(folder.to_vec());
+            self.known_directories.insert(directory.to_vec());
         }
         match fs::symlink_metadata(self.path(path)) {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(as_path(path), &error)),
+            Err(error) => Err(with_path(as_path(path), &error)),
         }
     }
 
     /// Creates a directory and its parents. `in_the_way` is called for any non-directory that occupies one of those
     /// paths.
-    pub(super) fn make_folder(
+    pub(super) fn create_directory(
         &mut self,
-        folder: &[u8],
+        directory: &[u8],
         in_the_way: &impl Fn(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        if self.folders.contains(folder) {
+        if self.known_directories.contains(directory) {
             return Ok(());
         }
-        if let Some(parent) = above(folder) {
-            self.make_folder(parent, in_the_way)?;
+        if let Some(parent) = parent_of(directory) {
+            self.create_directory(parent, in_the_way)?;
         }
-        let path = self.path(folder);
+        let path = self.path(directory);
         let made = match fs::symlink_metadata(&path) {
             Ok(found) if found.is_dir() => Ok(()),
             Ok(_) => in_the_way(&path).and_then(|()| fs::create_dir(&path)),
             Err(_) => fs::create_dir(&path),
         };
-        made.map_err(|error| at(as_path(folder), &error))?;
-        self.folders.insert(folder.to_vec());
+        made.map_err(|error| with_path(as_path(directory), &error))?;
+        self.known_directories.insert(directory.to_vec());
         Ok(())
     }
 
     /// Clears the cache of known directories, after one may have been replaced.
-    pub(super) fn forget_folders(&mut self) {
-        self.folders.clear();
+    pub(super) fn forget_directories(&mut self) {
+        self.known_directories.clear();
     }
 }
 
@@ -131,7 +131,7 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
     // Stop at the original length, so that an ever-growing log still ends.
     let mut left = found.len();
     while left > 0 {
-        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::DATA)];
+        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES)];
         match file.read(&mut data) {
             Ok(0) => break,
             Ok(length) => {
@@ -202,7 +202,7 @@ impl NewFile {
     }
 
     pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        static ZEROS: [u8; limits::DATA] = [0; limits::DATA];
+        static ZEROS: [u8; limits::MAX_DATA_BYTES] = [0; limits::MAX_DATA_BYTES];
         self.ends_in_hole = *data == ZEROS;
         if !self.ends_in_hole {
             self.file.write_all_at(data, self.length)?;
@@ -217,13 +217,13 @@ impl NewFile {
 }
 
 /// Gives a directory's owner full access to it.
-pub(super) fn open_up(folder: &Path) {
-    if let Ok(found) = fs::symlink_metadata(folder)
+pub(super) fn grant_owner_access(directory: &Path) {
+    if let Ok(found) = fs::symlink_metadata(directory)
         && found.is_dir()
         && found.mode() & 0o700 != 0o700
     {
         // If this fails, the operation that needed the access reports the error.
-        let _ = fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
+        let _ = fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
     }
 }
 
@@ -231,7 +231,7 @@ pub(super) fn open_up(folder: &Path) {
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
-            stage::open_all(path);
+            stage::make_removable(path);
             fs::remove_dir_all(path)
         }),
         Ok(_) => fs::remove_file(path),

@@ -8,15 +8,15 @@ use remuda_wire::agent::v1::ProjectFile;
 use super::index::hash_of;
 
 /// The maximum average number of files per group, until the number of groups reaches its limit.
-const FILES: usize = 64;
+const FILES_PER_GROUP: usize = 64;
 /// The maximum number of groups, chosen so that all digests fit in one part.
-const MOST: usize = 16_384;
+const MAX_GROUPS: usize = 16_384;
 /// The size of a group's digest.
-pub(super) const DIGEST: usize = 16;
+pub(super) const DIGEST_BYTES: usize = 16;
 
 /// Returns the number of groups to use for this many files.
 pub(super) fn count_for(files: usize) -> usize {
-    files.div_ceil(FILES).min(MOST)
+    files.div_ceil(FILES_PER_GROUP).min(MAX_GROUPS)
 }
 
 /// Returns the index of a file's group. `groups` must not be zero.

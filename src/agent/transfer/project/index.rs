@@ -74,7 +74,7 @@ fn time_of((seconds, nanos): (i64, i64)) -> SystemTime {
 
 /// A file's hash, and the stamp for which that hash is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(super) struct IndexEntry {
     pub(super) hash: Hash,
     pub(super) stamp: Option<Stamp>,
 }
@@ -86,7 +86,7 @@ pub(super) struct Index {
     pub(super) id: Vec<u8>,
     /// The epoch of the lease under which the project was sent. Only used on a worker.
     pub(super) lease: u64,
-    pub(super) files: HashMap<Vec<u8>, Known>,
+    pub(super) files: HashMap<Vec<u8>, IndexEntry>,
 }
 
 impl Index {
@@ -125,7 +125,7 @@ impl Index {
     }
 }
 
-impl Known {
+impl IndexEntry {
     /// Creates the entry for a file whose metadata was `found` at the time `at`, and which was hashed afterwards.
     pub(super) fn new(hash: Hash, found: &Metadata, at: SystemTime) -> Self {
         Self { hash, stamp: Some(Stamp::of(found)).filter(|stamp| stamp.is_settled(at)) }
@@ -133,7 +133,7 @@ impl Known {
 
     /// Returns the cached entry if it is still valid, and otherwise hashes the file. `found` must have been read after
     /// the time `at`.
-    pub(super) fn or_read(known: Option<&Self>, path: &Path, found: &Metadata, at: SystemTime) -> io::Result<Self> {
+    pub(super) fn cached_or_hashed(known: Option<&Self>, path: &Path, found: &Metadata, at: SystemTime) -> io::Result<Self> {
         match known {
             Some(known) if known.stamp == Some(Stamp::of(found)) => Ok(*known),
             _ => Ok(Self::new(files::hash(path, found)?, found, at)),

@@ -47,7 +47,7 @@ const PATH_MAX: usize = 4096;
 
 /// The location of a job's project on the worker.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct ProjectLocation {
     /// The job's working directory.
     pub(super) folder: PathBuf,
     /// The index file that lists what was last sent.
@@ -57,6 +57,6 @@ pub(super) struct Place {
 }
 
 /// Builds the error for a protocol violation by the other side.
-fn bad(why: &str) -> io::Error {
+fn protocol_error(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the exchange of files is broken: {why}"))
 }

@@ -16,44 +16,44 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, NewFile, Tree, above, as_path};
-use super::index::{Index, Key, Known, Stamp, hash_of};
+use super::files::{self, NewFile, Tree, parent_of, as_path};
+use super::index::{Index, Key, IndexEntry, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, Place, bad, groups, sweep};
-use crate::transfer::{at, is_below};
+use super::{FILES_MAX, ProjectLocation, protocol_error, groups, sweep};
+use crate::transfer::{with_path, is_below};
 
 /// Receives a project and makes the working directory match it.
-pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Write) -> io::Result<()> {
+pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
-    let Part::Offer(offer) = from.next()? else { return Err(bad("no offer")) };
-    let key = Key::try_from(offer.key).map_err(|_| bad("no key"))?;
+    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("no offer")) };
+    let key = Key::try_from(offer.key).map_err(|_| protocol_error("no key"))?;
     // Allow one sync at a time, if the file system supports locks.
-    let folder = File::open(&place.folder)?;
-    let _ = rustix::fs::flock(&folder, FlockOperation::LockExclusive);
+    let directory = File::open(&place.folder)?;
+    let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
     let index = Index::load(&place.list, &key);
     if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
         return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
     }
-    let mut arrival = Arrival { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
-    let there = arrival.existing_files(index);
-    let count = groups::count_for(there.len());
-    to.say(Part::Summary(ProjectSummary { digests: groups::digests(&there, count) }))?;
+    let mut incoming = IncomingProject { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+    let existing = incoming.existing_files(index);
+    let count = groups::count_for(existing.len());
+    to.send_now(Part::Summary(ProjectSummary { digests: groups::digests(&existing, count) }))?;
     let ignored = loop {
         match from.next()? {
             Part::Query(query) => {
                 let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
-                let mut files = there.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
+                let mut files = existing.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
                 files.try_for_each(|file| to.add(Part::File(file.clone())))?;
-                to.say(Part::Done(ProjectDone::default()))?;
+                to.send_now(Part::Done(ProjectDone::default()))?;
             }
-            Part::Removed(path) if is_below(&path) => arrival.remove(&path)?,
-            Part::File(file) if arrival.files.len() <= FILES_MAX => arrival.write(file, &mut from)?,
+            Part::Removed(path) if is_below(&path) => incoming.remove(&path)?,
+            Part::File(file) if incoming.files.len() <= FILES_MAX => incoming.write(file, &mut from)?,
             Part::Done(ignored) => break ignored,
-            _ => return Err(bad("a part is out of place")),
+            _ => return Err(protocol_error("a part is out of place")),
         }
     };
-    sweep::sweep(&place.folder, &arrival.files, &ignored)?;
-    let mut index = Index { id: offer.id, lease: place.lease, files: arrival.files };
+    sweep::sweep(&place.folder, &incoming.files, &ignored)?;
+    let mut index = Index { id: offer.id, lease: place.lease, files: incoming.files };
     // The job starts after this, and nothing else writes to these files.
     index.settle(SystemTime::now());
     // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
@@ -63,26 +63,26 @@ pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Writ
 }
 
 /// The state of a project while it is being received.
-struct Arrival {
+struct IncomingProject {
     tree: Tree,
-    files: HashMap<Vec<u8>, Known>,
+    files: HashMap<Vec<u8>, IndexEntry>,
     /// The modification time to give to received files.
     time: SystemTime,
 }
 
-impl Arrival {
+impl IncomingProject {
     /// Returns the current state of the indexed files that still exist. An unreadable file counts as missing.
     fn existing_files(&mut self, index: Index) -> Vec<ProjectFile> {
-        let mut there = Vec::with_capacity(index.files.len());
+        let mut existing = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
         for (path, known) in index.files {
-            let Ok(Some(found)) = self.tree.look(&path) else { continue };
+            let Ok(Some(found)) = self.tree.metadata(&path) else { continue };
             let Some(mode) = files::mode_of(&found) else { continue };
-            let Ok(known) = Known::or_read(Some(&known), &self.tree.path(&path), &found, self.time) else { continue };
+            let Ok(known) = IndexEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time) else { continue };
             self.files.insert(path.clone(), known);
-            there.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
+            existing.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
         }
-        there
+        existing
     }
 
     /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
@@ -90,11 +90,11 @@ impl Arrival {
     fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let folders: Vec<_> = std::iter::successors(above(path), |folder| above(folder)).collect();
-                files::open_up(&self.tree.path(b""));
-                for folder in folders.into_iter().rev() {
-                    if self.tree.look(folder).is_ok_and(|found| found.is_some()) {
-                        files::open_up(&self.tree.path(folder));
+                let directories: Vec<_> = std::iter::successors(parent_of(path), |directory| parent_of(directory)).collect();
+                files::grant_owner_access(&self.tree.path(b""));
+                for directory in directories.into_iter().rev() {
+                    if self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
+                        files::grant_owner_access(&self.tree.path(directory));
                     }
                 }
                 work(&mut self.tree)
@@ -105,9 +105,9 @@ impl Arrival {
 
     fn remove(&mut self, path: &[u8]) -> io::Result<()> {
         self.files.remove(path);
-        self.with_access(path, |tree| match tree.look(path)? {
+        self.with_access(path, |tree| match tree.metadata(path)? {
             // Leave directories to the sweep, since they may contain files that git ignores.
-            Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| at(as_path(path), &e)),
+            Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e)),
             _ => Ok(()),
         })
     }
@@ -115,21 +115,21 @@ impl Arrival {
     /// Creates something at a path, replacing whatever is at that path or blocks one of its parents.
     fn make<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_access(path, |tree| {
-            if let Some(folder) = above(path) {
-                tree.make_folder(folder, &files::remove)?;
+            if let Some(directory) = parent_of(path) {
+                tree.create_directory(directory, &files::remove)?;
             }
             let place = tree.path(path);
             let made = match make(&place) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     if fs::symlink_metadata(&place).is_ok_and(|found| found.is_dir()) {
-                        tree.forget_folders();
+                        tree.forget_directories();
                     }
                     // Never overwrite a file in place, because it may be running or be hard-linked into a cache.
                     files::remove(&place).and_then(|()| make(&place))
                 }
                 made => made,
             };
-            made.map_err(|error| at(as_path(path), &error))
+            made.map_err(|error| with_path(as_path(path), &error))
         })
     }
 
@@ -143,12 +143,12 @@ impl Arrival {
             if kind == FileType::Symlink {
                 self.make(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
-                self.with_access(path, |tree| tree.make_folder(path, &files::remove))?;
+                self.with_access(path, |tree| tree.create_directory(path, &files::remove))?;
             }
-            self.tree.look(path)?
+            self.tree.metadata(path)?
         };
         let Some(found) = written else { return self.remove(path) };
-        self.files.insert(file.path, Known { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
+        self.files.insert(file.path, IndexEntry { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
         Ok(())
     }
 
@@ -160,10 +160,10 @@ impl Arrival {
         hasher: &mut blake3::Hasher,
     ) -> io::Result<Option<Metadata>> {
         let mut new = self.make(&file.path, |place| NewFile::create(place, file.mode))?;
-        let named = |error: io::Error| at(as_path(&file.path), &error);
+        let with_context = |error: io::Error| with_path(as_path(&file.path), &error);
         let is_whole = from.content(|data| {
             hasher.update(data);
-            new.write(data).map_err(named)
+            new.write(data).map_err(with_context)
         })?;
         let finish = || {
             new.end()?;
@@ -172,6 +172,6 @@ impl Arrival {
             new.file.set_modified(self.time)?;
             new.file.metadata()
         };
-        Ok(Some(finish().map_err(named)?).filter(|_| is_whole))
+        Ok(Some(finish().map_err(with_context)?).filter(|_| is_whole))
     }
 }

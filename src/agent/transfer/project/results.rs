@@ -19,21 +19,21 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
 use super::index::changed_at;
 use super::stream::Writer;
-use super::{Place, files};
-use crate::transfer::{Report, limits, pattern, stage, words};
+use super::{ProjectLocation, files};
+use crate::transfer::{Report, limits, pattern, stage, error_message};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
 const MAX_NAMED: usize = 100;
 /// The number of files that may be trial-compressed in vain. After that, only a file's uncompressed size is considered.
 const MAX_FAILED_TRIALS: usize = 8;
-const NO_ROOM: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
+const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
 /// Sends the files that match these paths and patterns. A pattern that matches nothing produces a warning, not a
 /// failure.
 ///
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(in crate::transfer) fn send_results(
-    place: &Place,
+    place: &ProjectLocation,
     paths: &[OsString],
     limit: Option<u64>,
     to: impl Write,
@@ -42,18 +42,18 @@ pub(in crate::transfer) fn send_results(
     let synced = fs::metadata(&place.list).ok().map(|list| changed_at(&list));
     let mut results = Results { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
-        let asked = place.folder.join(path);
-        let mut found = if asked.symlink_metadata().is_ok() { vec![asked] } else { pattern::expand(&asked) };
+        let requested = place.folder.join(path);
+        let mut found = if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand(&requested) };
         found.retain(|path| path.exists());
         let mut newest = None;
         for one in &found {
             newest = newest.max(results.list(one));
         }
         if found.is_empty() {
-            results.report.noted(Path::new(path), "no such file on the worker, so it is not fetched");
+            results.report.warn(Path::new(path), "no such file on the worker, so it is not fetched");
         } else if newest.is_some() && newest < synced {
             // Warn, so that a report from an earlier run is not mistaken for this job's.
-            results.report.noted(Path::new(path), "was there before this job, which has not written it");
+            results.report.warn(Path::new(path), "was there before this job, which has not written it");
         }
     }
     let mut files = results.files;
@@ -68,7 +68,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
     let mut left_out = 0;
     for file in files {
         let size = file.metadata.len();
-        if size > limits::DATA as u64 {
+        if size > limits::MAX_DATA_BYTES as u64 {
             // This makes `written` exact, and saves the earlier files in case this process is stopped during a large one.
             to.flush()?;
         }
@@ -80,7 +80,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
                 if left_out <= MAX_NAMED {
-                    report.noted(&file.path, format_args!("{size} bytes, {NO_ROOM}"));
+                    report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
             Err(error) => report_error(report, &file.path, &error),
@@ -88,15 +88,15 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
         }
     }
     if left_out > MAX_NAMED {
-        (report.say)(format!("{} more files: {NO_ROOM}", left_out - MAX_NAMED));
+        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_NAMED));
     }
     to.send_now(Part::Done(ProjectDone::default()))
 }
 
 fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
     match error.kind() {
-        ErrorKind::NotFound => report.noted(path, "was removed meanwhile"),
-        _ => report.failed(path, words(error)),
+        ErrorKind::NotFound => report.warn(path, "was removed meanwhile"),
+        _ => report.failed(path, error_message(error)),
     }
 }
 
@@ -138,15 +138,15 @@ struct Results<'a> {
 impl Results<'_> {
     /// Lists a file or a directory tree, and returns the latest change time of its files.
     fn list(&mut self, named: &Path) -> Option<SystemTime> {
-        let (mut open, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
-        while let Some((place, found)) = open.pop() {
+        let (mut pending, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
+        while let Some((place, found)) = pending.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
-            if path.file_name().is_some_and(|name| name == ".git" || stage::is_one(name)) {
+            if path.file_name().is_some_and(|name| name == ".git" || stage::is_staging_name(name)) {
                 continue;
             }
             let listed = match found {
                 Ok(found) if found.is_dir() => fs::read_dir(&place).map(|entries| {
-                    open.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
+                    pending.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
                 }),
                 Ok(found) => {
                     newest = newest.max(Some(changed_at(&found)));

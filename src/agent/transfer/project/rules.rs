@@ -8,19 +8,19 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 /// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
 pub(super) fn patterns(text: &str) -> (Gitignore, Vec<(usize, String)>) {
-    let (mut builder, mut wrong) = (GitignoreBuilder::new("."), Vec::new());
+    let (mut builder, mut errors) = (GitignoreBuilder::new("."), Vec::new());
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         // Escape braces, which git treats literally but the library would treat as alternatives.
         let line = line.replace("\\{", "{").replace("\\}", "}").replace('{', "\\{").replace('}', "\\}");
         if let Err(error) = builder.add_line(None, &line) {
-            wrong.push((number + 1, error.to_string()));
+            errors.push((number + 1, error.to_string()));
         }
     }
     let built = builder.build().unwrap_or_else(|error| {
-        wrong.push((1, error.to_string()));
+        errors.push((1, error.to_string()));
         Gitignore::empty()
     });
-    (built, wrong)
+    (built, errors)
 }
 
 /// Returns `Some(true)` if a pattern ignores the path, `Some(false)` if a `!` pattern re-includes it, and `None` if no
@@ -38,10 +38,10 @@ pub struct Rules(HashMap<PathBuf, Gitignore>);
 
 impl Rules {
     /// Adds a directory's ignore file. Returns the line number and error of each invalid line.
-    pub fn add(&mut self, folder: &Path, text: &str) -> Vec<(usize, String)> {
-        let (patterns, wrong) = patterns(text);
-        self.0.insert(folder.to_owned(), patterns);
-        wrong
+    pub fn add(&mut self, directory: &Path, text: &str) -> Vec<(usize, String)> {
+        let (patterns, errors) = patterns(text);
+        self.0.insert(directory.to_owned(), patterns);
+        errors
     }
 
     /// Returns `true` if any `!` pattern includes files.
@@ -51,13 +51,13 @@ impl Rules {
 
     /// Returns `Some(true)` if the path is excluded, `Some(false)` if it is explicitly included, and `None` if no
     /// pattern matches. The nearest ignore file with a matching pattern decides.
-    pub fn ignore(&self, path: &Path, is_folder: bool) -> Option<bool> {
+    pub fn ignore(&self, path: &Path, is_directory: bool) -> Option<bool> {
         if self.0.is_empty() {
             return None;
         }
-        path.ancestors().skip(1).find_map(|folder| {
-            let (patterns, rest) = (self.0.get(folder)?, path.strip_prefix(folder).ok()?);
-            ignores(&patterns.matched_path_or_any_parents(rest, is_folder))
+        path.ancestors().skip(1).find_map(|directory| {
+            let (patterns, rest) = (self.0.get(directory)?, path.strip_prefix(directory).ok()?);
+            ignores(&patterns.matched_path_or_any_parents(rest, is_directory))
         })
     }
 }

@@ -11,13 +11,13 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
 
 use super::files::{self, Tree, as_path};
-use super::index::{Index, Known, Stamp, hash_of};
+use super::index::{Index, IndexEntry, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, bad, groups};
-use crate::transfer::{Report, at};
+use super::{FILES_MAX, protocol_error, groups};
+use crate::transfer::{Report, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
-const TRIES: u32 = 3;
+const MAX_SEND_ATTEMPTS: u32 = 3;
 
 /// A project on the client, ready to be sent.
 #[derive(Debug, Clone)]
@@ -60,11 +60,11 @@ pub struct Sent {
 }
 
 /// One of the project's files, as found on the client.
-struct Listed {
+struct ListedFile {
     file: ProjectFile,
     size: u64,
     /// The file's index entry, or `None` until it has been hashed.
-    known: Option<Known>,
+    known: Option<IndexEntry>,
 }
 
 /// Makes the worker's directory match the project. `planned` is called with the path and size of each file that is
@@ -82,13 +82,13 @@ pub fn send(
     let Source { top, paths, id, key, index: index_file, ignored } = source;
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
     // Send the offer first, so that the worker scans its files while we scan ours.
-    to.say(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
+    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
     let mut tree = Tree::new(&top);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
-    let Part::Summary(summary) = from.next()? else { return Err(bad("no summary")) };
-    let (changed, removed) = match summary.digests.len() / groups::DIGEST {
+    let Part::Summary(summary) = from.next()? else { return Err(protocol_error("no summary")) };
+    let (changed, removed) = match summary.digests.len() / groups::DIGEST_BYTES {
         // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
         _ => {
@@ -104,11 +104,11 @@ pub fn send(
     for number in changed {
         listed[number].known = send_file(&mut tree, &listed[number].file.path, &mut to, progress, report)?;
     }
-    to.say(Part::Done(ignored))?;
+    to.send_now(Part::Done(ignored))?;
 
-    let is_known = |one: &Listed| index.files.get(&one.file.path) == one.known.as_ref();
+    let is_known = |entry: &ListedFile| index.files.get(&entry.file.path) == entry.known.as_ref();
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
-        let files = listed.into_iter().filter_map(|one| Some((one.file.path, one.known?))).collect();
+        let files = listed.into_iter().filter_map(|entry| Some((entry.file.path, entry.known?))).collect();
         // If the index cannot be saved, the files are hashed again next time.
         let _ = Index { files, ..Index::default() }.save(&file, &key);
     }
@@ -123,31 +123,31 @@ fn mode_of(found: &Metadata) -> Option<u32> {
 }
 
 /// Lists the paths that exist, with their cached hashes where those are still valid.
-fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<Listed>> {
+fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
-        let Some(found) = tree.look(&path)? else { continue };
+        let Some(found) = tree.metadata(&path)? else { continue };
         let Some(mode) = mode_of(&found) else {
-            report.noted(as_path(&path), "is no file, link or folder, and is left out");
+            report.warn(as_path(&path), "is no file, link or folder, and is left out");
             continue;
         };
         let known = index.files.get(&path).filter(|known| known.stamp == Some(Stamp::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
-        listed.push(Listed { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
+        listed.push(ListedFile { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
     }
     Ok(listed)
 }
 
 /// Hashes every file. A file that has disappeared gets no hash, and so counts as different.
-fn hash_all(tree: &mut Tree, listed: &mut [Listed]) -> io::Result<()> {
-    for one in listed {
-        if one.known.is_none() {
+fn hash_all(tree: &mut Tree, listed: &mut [ListedFile]) -> io::Result<()> {
+    for entry in listed {
+        if entry.known.is_none() {
             let now = SystemTime::now();
-            let Some(found) = tree.look(&one.file.path)? else { continue };
+            let Some(found) = tree.metadata(&entry.file.path)? else { continue };
             // An unreadable file is reported later, when it is sent.
-            one.known = Known::or_read(None, &tree.path(&one.file.path), &found, now).ok();
+            entry.known = IndexEntry::cached_or_hashed(None, &tree.path(&entry.file.path), &found, now).ok();
         }
-        one.file.hash = one.known.map(|known| known.hash.to_vec()).unwrap_or_default();
+        entry.file.hash = entry.known.map(|known| known.hash.to_vec()).unwrap_or_default();
     }
     Ok(())
 }
@@ -155,38 +155,38 @@ fn hash_all(tree: &mut Tree, listed: &mut [Listed]) -> io::Result<()> {
 /// Compares our files with the worker's. Returns the indexes of the files to send, and the paths to remove from the
 /// worker.
 fn compare(
-    listed: &[Listed],
+    listed: &[ListedFile],
     theirs: &[u8],
     from: &mut Reader<impl Read>,
     to: &mut Writer<impl Write>,
 ) -> io::Result<(Vec<usize>, Vec<Vec<u8>>)> {
-    let count = theirs.len() / groups::DIGEST;
-    let ours = groups::digests(listed.iter().map(|one| &one.file), count);
-    let pairs = ours.chunks(groups::DIGEST).zip(theirs.chunks(groups::DIGEST));
+    let count = theirs.len() / groups::DIGEST_BYTES;
+    let ours = groups::digests(listed.iter().map(|entry| &entry.file), count);
+    let pairs = ours.chunks(groups::DIGEST_BYTES).zip(theirs.chunks(groups::DIGEST_BYTES));
     let differs: Vec<bool> = pairs.map(|(ours, theirs)| ours != theirs).collect();
     let groups: Vec<u32> = (0..).zip(&differs).filter(|(_, differs)| **differs).map(|(group, _)| group).collect();
     if groups.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    to.say(Part::Query(ProjectQuery { groups }))?;
-    let mut there = HashMap::new();
+    to.send_now(Part::Query(ProjectQuery { groups }))?;
+    let mut worker_files = HashMap::new();
     loop {
         match from.next()? {
-            Part::File(file) if there.len() < FILES_MAX => {
+            Part::File(file) if worker_files.len() < FILES_MAX => {
                 files::kind_of(&file)?;
-                there.insert(file.path.clone(), file);
+                worker_files.insert(file.path.clone(), file);
             }
             Part::Done(_) => break,
-            _ => return Err(bad("no list of files")),
+            _ => return Err(protocol_error("no list of files")),
         }
     }
     let mut changed = Vec::new();
-    for (number, Listed { file, .. }) in listed.iter().enumerate() {
-        if differs[groups::group_of(&file.path, count)] && there.remove(&file.path).as_ref() != Some(file) {
+    for (number, ListedFile { file, .. }) in listed.iter().enumerate() {
+        if differs[groups::group_of(&file.path, count)] && worker_files.remove(&file.path).as_ref() != Some(file) {
             changed.push(number);
         }
     }
-    Ok((changed, there.into_keys().collect()))
+    Ok((changed, worker_files.into_keys().collect()))
 }
 
 /// Sends a file's current contents and returns its index entry, or `None` if it disappeared or kept changing.
@@ -196,10 +196,10 @@ fn send_file(
     to: &mut Writer<impl Write>,
     progress: &Progress,
     report: &mut Report,
-) -> io::Result<Option<Known>> {
-    for _ in 0..TRIES {
+) -> io::Result<Option<IndexEntry>> {
+    for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
-        let found = tree.look(path)?;
+        let found = tree.metadata(path)?;
         let Some((found, mode)) = found.and_then(|found| mode_of(&found).map(|mode| (found, mode))) else {
             // The file has disappeared, as an editor's temporary file might.
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
@@ -211,15 +211,15 @@ fn send_file(
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
         })?;
         match read {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(as_path(path), &error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())
-                if tree.look(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
+                if tree.metadata(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
             {
-                return Ok(Some(Known::new(hash_of(&hasher), &found, now)));
+                return Ok(Some(IndexEntry::new(hash_of(&hasher), &found, now)));
             }
             Ok(()) | Err(_) => {}
         }
     }
-    report.noted(as_path(path), "changed each time while it was sent");
+    report.warn(as_path(path), "changed each time while it was sent");
     Ok(None)
 }

@@ -6,12 +6,12 @@ use prost::Message as _;
 use remuda_wire::agent::v1::ProjectPart;
 use remuda_wire::agent::v1::project_part::Part;
 
-use super::{PATH_MAX, bad};
+use super::{PATH_MAX, protocol_error};
 use crate::transfer::limits;
 use crate::transfer::parts::PartReader;
 
 /// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
-const LEVEL: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 
 /// Encodes and compresses parts.
 pub(super) struct Writer<W: Write> {
@@ -21,8 +21,8 @@ pub(super) struct Writer<W: Write> {
 
 impl<W: Write> Writer<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
-        let to = Counted { inner: BufWriter::with_capacity(limits::PIECE, to), bytes: 0 };
-        Ok(Self { to: zstd::Encoder::new(to, LEVEL)?, bytes: Vec::new() })
+        let to = Counted { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
+        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, bytes: Vec::new() })
     }
 
     /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
@@ -41,7 +41,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes a part and flushes it, because the other side is waiting for it.
-    pub(super) fn say(&mut self, part: Part) -> io::Result<()> {
+    pub(super) fn send_now(&mut self, part: Part) -> io::Result<()> {
         self.add(part)?;
         self.flush()
     }
@@ -70,7 +70,7 @@ pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, Bu
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(from: R) -> io::Result<Self> {
-        Ok(Self(PartReader::new(BufReader::with_capacity(limits::DATA, zstd::Decoder::new(from)?))))
+        Ok(Self(PartReader::new(BufReader::with_capacity(limits::MAX_DATA_BYTES, zstd::Decoder::new(from)?))))
     }
 
     /// Reads the next part, skipping kinds that this release does not know.
@@ -93,7 +93,7 @@ impl<R: Read> Reader<R> {
             match self.next()? {
                 Part::Data(data) => take(&data)?,
                 Part::End(end) => return Ok(!end.cut),
-                _ => return Err(bad("a file does not end")),
+                _ => return Err(protocol_error("a file does not end")),
             }
         }
     }
@@ -103,7 +103,7 @@ impl<R: Read> Reader<R> {
         let mut target = Vec::new();
         let is_whole = self.content(|data| {
             target.extend_from_slice(data);
-            if target.len() > PATH_MAX { Err(bad("a link is too long")) } else { Ok(()) }
+            if target.len() > PATH_MAX { Err(protocol_error("a link is too long")) } else { Ok(()) }
         })?;
         Ok(is_whole.then_some(target))
     }

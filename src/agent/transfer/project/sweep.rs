@@ -19,13 +19,13 @@ use std::path::{Path, PathBuf};
 use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::ProjectDone;
 
-use super::files::{self, above, as_path};
-use super::index::Known;
+use super::files::{self, parent_of, as_path};
+use super::index::IndexEntry;
 use super::rules::{Rules, ignores, patterns};
-use crate::transfer::{at, stage};
+use crate::transfer::{with_path, stage};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
-const DEPTH: usize = 64;
+const MAX_DEPTH: usize = 64;
 /// The size of the largest `.gitignore` that is read.
 const IGNORE_FILE_MAX: u64 = 1 << 20;
 /// The file in which a job reports its outcome to the agent (see `host::OUTCOME`).
@@ -36,9 +36,9 @@ type Patterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
 
 struct Sweep<'a> {
     top: &'a Path,
-    files: &'a HashMap<Vec<u8>, Known>,
+    files: &'a HashMap<Vec<u8>, IndexEntry>,
     /// The directories that contain project files.
-    folders: HashSet<&'a [u8]>,
+    project_directories: HashSet<&'a [u8]>,
     rules: Rules,
     has_git: bool,
     /// The git ignore patterns that apply to the current directory, each with its own directory, in increasing order of
@@ -47,12 +47,12 @@ struct Sweep<'a> {
 }
 
 /// Removes everything below `top` that is neither one of `files` nor ignored.
-pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, Known>, ignored: &ProjectDone) -> io::Result<()> {
-    let mut folders = HashSet::from([&b""[..]]);
+pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &ProjectDone) -> io::Result<()> {
+    let mut project_directories = HashSet::from([&b""[..]]);
     for path in files.keys() {
-        let mut folder = above(path);
-        while let Some(new) = folder.filter(|folder| folders.insert(folder)) {
-            folder = above(new);
+        let mut folder = parent_of(path);
+        while let Some(new) = folder.filter(|folder| project_directories.insert(folder)) {
+            folder = parent_of(new);
         }
     }
     let mut rules = Rules::default();
@@ -61,7 +61,7 @@ pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, Known>, ignored: &Proje
     }
     let excludes = ignored.excludes.clone();
     let git = vec![(PathBuf::new(), Patterns::new(Box::new(move || patterns(&excludes).0)))];
-    Sweep { top, files, folders, rules, has_git: ignored.git, git }.folder(b"", 0)
+    Sweep { top, files, project_directories, rules, has_git: ignored.git, git }.folder(b"", 0)
 }
 
 impl Sweep<'_> {
@@ -69,65 +69,65 @@ impl Sweep<'_> {
     fn folder(&mut self, folder: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(folder));
         let within = |name: &[u8]| if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() };
-        files::open_up(&place);
+        files::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let entries = entries.map_err(|error| at(as_path(folder), &error))?;
+        let entries = entries.map_err(|error| with_path(as_path(folder), &error))?;
         let (ignore_file, before) = (place.join(".gitignore"), self.git.len());
-        let counts = depth > 0 || self.files.contains_key(&within(b".gitignore"));
-        if counts && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
+        let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
+        if applies && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
             self.git.push((as_path(folder).to_owned(), Patterns::new(Box::new(move || read(&ignore_file)))));
             if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
                 self.git.truncate(before);
             }
         }
         for entry in entries {
-            let (name, is_folder) = (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+            let (name, is_directory) = (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
             let path = within(name.as_bytes());
-            if self.files.contains_key(&path) || self.folders.contains(&path[..]) {
-                if is_folder {
+            if self.files.contains_key(&path) || self.project_directories.contains(&path[..]) {
+                if is_directory {
                     self.folder(&path, 0)?;
                 }
                 continue;
             }
             // Keep the project's own `.git`, which git ignores. A repository that a job cloned is removed entirely.
             let is_repository = name == ".git" && depth == 0 && self.has_git;
-            let is_ours = path == OUTCOME || stage::is_one(&name);
-            if is_ours || self.is_ignored(as_path(&path), is_folder, is_repository) {
+            let is_ours = path == OUTCOME || stage::is_staging_name(&name);
+            if is_ours || self.is_ignored(as_path(&path), is_directory, is_repository) {
                 continue;
             }
-            if is_folder && depth < DEPTH {
+            if is_directory && depth < MAX_DEPTH {
                 self.folder(&path, depth + 1)?;
                 // The directory stays if anything in it was kept.
                 let _ = fs::remove_dir(entry.path());
             } else {
-                files::remove(&entry.path()).map_err(|error| at(as_path(&path), &error))?;
+                files::remove(&entry.path()).map_err(|error| with_path(as_path(&path), &error))?;
             }
         }
         self.git.truncate(before);
         Ok(())
     }
 
-    fn is_ignored(&self, path: &Path, is_folder: bool, is_repository: bool) -> bool {
+    fn is_ignored(&self, path: &Path, is_directory: bool, is_repository: bool) -> bool {
         let by_git = || {
-            let mut ways = path.ancestors().filter(|way| !way.as_os_str().is_empty());
-            ways.any(|way| self.git_ignores(way, is_folder || way != path))
+            let mut ancestors = path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty());
+            ancestors.any(|ancestor| self.git_ignores(ancestor, is_directory || ancestor != path))
         };
-        self.rules.ignore(path, is_folder).unwrap_or_else(|| is_repository || self.has_git && by_git())
+        self.rules.ignore(path, is_directory).unwrap_or_else(|| is_repository || self.has_git && by_git())
     }
 
     /// Returns `true` if git's patterns ignore this exact path, without considering its parents.
-    fn git_ignores(&self, path: &Path, is_folder: bool) -> bool {
-        let said = self.git.iter().rev().find_map(|(folder, patterns)| {
+    fn git_ignores(&self, path: &Path, is_directory: bool) -> bool {
+        let verdict = self.git.iter().rev().find_map(|(folder, patterns)| {
             let rest = path.strip_prefix(folder).ok().filter(|rest| !rest.as_os_str().is_empty())?;
-            ignores(&patterns.matched(rest, is_folder))
+            ignores(&patterns.matched(rest, is_directory))
         });
-        said.unwrap_or(false)
+        verdict.unwrap_or(false)
     }
 }
 
 /// Parses a `.gitignore`. Like git, this does not follow a symlink and skips invalid lines.
 fn read(file: &Path) -> Gitignore {
-    let is_one = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= IGNORE_FILE_MAX);
-    let bytes = if is_one { fs::read(file).unwrap_or_default() } else { Vec::new() };
+    let is_usable = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= IGNORE_FILE_MAX);
+    let bytes = if is_usable { fs::read(file).unwrap_or_default() } else { Vec::new() };
     patterns(&String::from_utf8_lossy(&bytes)).0
 }

@@ -72,7 +72,7 @@ impl Pair {
             index: Some(self.path("index")),
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
         };
-        let place = Place { folder: self.path("there"), list: self.path("list"), lease };
+        let place = ProjectLocation { folder: self.path("there"), list: self.path("list"), lease };
         let ((asked, ask), (answered, answer)) = (io::pipe()?, io::pipe()?);
         let worker = std::thread::spawn(move || receive(&place, asked, answer));
         let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
@@ -253,7 +253,7 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
         let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();
         fs::write(pair.path(&format!("there/{number:03}")), content).unwrap();
     }
-    let place = Place { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
+    let place = ProjectLocation { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
     let lines = Arc::new(Mutex::new(Vec::new()));
     let said = Arc::clone(&lines);
     let mut report = Report::new(move |line| said.lock().unwrap().push(line));
