@@ -1,4 +1,4 @@
-//! Jobs under real supervisors: output, input, signals, ends, and what outlives whom.
+//! Tests jobs under real supervisors: output, input, signals, exit records, and which processes outlive which.
 
 use super::*;
 use crate::host::trial::{Bench, NEVER, ended, ignored_in, pid_in, sleeper_in, until};
@@ -60,7 +60,7 @@ async fn nothing_starts_after_the_stop() {
     assert_eq!(execution_state(&lease).unwrap(), ExecutionState::None);
 }
 
-/// It ignores SIGTERM, and would be waited for until the end of the grace.
+/// An interactive shell ignores SIGTERM, so without SIGHUP it would run until the grace period ends.
 #[tokio::test]
 async fn a_shell_at_a_terminal_ends_as_soon_as_its_lease() {
     for bench in [Bench::without(&[]), Bench::plain(&["cgroup"])] {
@@ -131,7 +131,7 @@ async fn input_is_pushed_back_while_the_job_is_behind() {
     assert_eq!(output(&lease, Stream::Stdout).trim(), total.to_string());
 }
 
-/// Gives a job all of it as fast as it takes that.
+/// Writes all of `data` to a job's input as fast as the job accepts it.
 async fn give(lease: &LeasePaths, data: &[u8]) {
     let mut accepted = 0;
     until("all input accepted", || {
@@ -150,7 +150,7 @@ async fn a_large_input_arrives_whole_however_it_is_read() {
     let data: Vec<u8> = (0..5_000_000_u32).flat_map(u32::to_le_bytes).collect();
     let readers = [
         "cat > got",
-        // It begins late, stops for a while, and takes pieces of odd sizes.
+        // This reader starts late, pauses, and reads in odd sizes.
         "sleep 0.1; { head -c 100001; sleep 0.1; dd bs=70001 2> /dev/null; } > got",
     ];
     for (epoch, reader) in (1..).zip(readers) {
@@ -242,7 +242,8 @@ async fn a_supervisor_that_vanishes_or_a_reboot_is_a_lost_job() {
     assert!(matches!(execution_state(&lease).unwrap(), ExecutionState::Lost { why } if why.contains("restarted")));
 }
 
-/// A power cut undoes what was not synced: names, and the content of records that mean nothing after it.
+/// A power cut undoes anything that was not synced: renames, and the contents of records that are meaningless after a
+/// reboot.
 #[tokio::test]
 async fn what_a_power_cut_leaves_of_the_records_is_understood() {
     let bench = Bench::without(&["cgroup"]);
@@ -278,7 +279,7 @@ async fn the_end_is_recorded_while_a_daemon_holds_the_output() {
     until("more of the daemon", || output_len(&lease, Stream::Stdout).unwrap() > before).await;
 }
 
-/// Whichever the supervisor sees first: that the last process has ended, or what that wrote.
+/// The output must be kept whether the supervisor first notices the last process's exit or its output.
 #[tokio::test]
 async fn the_last_words_of_a_daemon_are_kept() {
     let bench = Bench::plain(&["cgroup"]);
@@ -297,7 +298,7 @@ async fn the_last_words_of_a_daemon_are_kept() {
     }
 }
 
-/// A small filesystem of its own over the state folder's place; none where mounting is not permitted.
+/// Returns a test host whose state directory is on a tiny filesystem, or `None` if mounting is not permitted.
 fn on_a_small_disk() -> Option<(tempfile::TempDir, Bench)> {
     let place = tempfile::tempdir().unwrap();
     let options = c"size=1m,nr_inodes=200";
@@ -318,7 +319,7 @@ async fn a_job_that_fills_the_disk_has_its_status_recorded_and_can_be_cleaned() 
         let script = format!("({fill}) 2> /dev/null; sleep 1000 & exit 3");
         let lease = bench.start(7, &script).await;
         assert_eq!(ended(&lease).await.code, 3, "{fill}");
-        // Replacing a record gave something back, if the job was fast enough to fill the disk before.
+        // Fill the disk again, since replacing a record may have freed space after the job filled it.
         let more = |number: u32| fs::write(place.path().join(format!("more-{number}")), vec![0; 64 << 10]);
         assert!((0..1000).any(|number| more(number).is_err()), "the disk is full: {fill}");
         assert!(stop_lease(&lease, Duration::from_secs(5), &Default::default()).await.unwrap(), "{fill}");
@@ -336,7 +337,7 @@ async fn an_input_that_the_disk_has_taken_in_part_goes_on() {
     let lease = bench.roots.lease(7);
     let spec = JobSpec { command: vec!["wc".to_owned(), "-c".to_owned()], input: true, ..JobSpec::default() };
     start_job(&lease, &spec).await.unwrap();
-    // On a full disk it would not be started.
+    // Wait for the job to start, which would fail on a full disk.
     until("its start", || supervisor_record(&lease).unwrap().is_some_and(|record| record.main.is_some())).await;
     let data = vec![b'x'; 2 << 20];
     let all = data.len() as u64;
@@ -354,7 +355,7 @@ async fn an_input_that_the_disk_has_taken_in_part_goes_on() {
     rustix::mount::unmount(place.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
 }
 
-/// Callers look for room again and again.
+/// This matters because clients poll for room repeatedly.
 #[test]
 fn a_supervisor_is_not_woken_by_input_that_there_is_no_room_for() {
     use std::io::Read;
@@ -380,7 +381,7 @@ fn a_supervisor_is_not_woken_by_input_that_there_is_no_room_for() {
 async fn the_record_is_written_once_it_can_be() {
     let bench = Bench::without(&["cgroup"]);
     let lease = bench.start(7, "while [ ! -e go ]; do sleep 0.01; done; exit 4").await;
-    // A folder in the record's place: its rename fails until that is gone.
+    // Put a directory at the record's path, so that renaming the record fails until it is removed.
     fs::create_dir_all(lease.folder().join("exit.json/in-the-way")).unwrap();
     fs::write(lease.work().join("go"), "").unwrap();
     let log = lease.folder().join("supervisor.log");

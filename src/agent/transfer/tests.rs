@@ -1,4 +1,4 @@
-//! What is read on one side is in its place on the other, and nothing else has changed.
+//! Tests that a copy reproduces the source at the destination and changes nothing else.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -12,7 +12,7 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKi
 
 use super::*;
 
-/// A report, and the lines that it gets.
+/// Returns a report and the lines that it collects.
 fn report() -> (Report, Arc<Mutex<Vec<String>>>) {
     let lines = Arc::new(Mutex::new(Vec::new()));
     let said = Arc::clone(&lines);
@@ -30,7 +30,7 @@ fn sent(sources: &[&Path]) -> (Vec<u8>, Vec<String>) {
     (stream, lines)
 }
 
-/// What is said of a copy from one folder to another place; the error, if nothing was changed.
+/// Copies the sources to `to`. Returns the reported lines, or the error if nothing was changed.
 fn copied(sources: &[&Path], to: &Path, confined: bool) -> Result<Vec<String>, String> {
     let (stream, _) = sent(sources);
     let target = Target { path: to.to_owned(), into_folder: sources.len() > 1, confined };
@@ -40,7 +40,7 @@ fn copied(sources: &[&Path], to: &Path, confined: bool) -> Result<Vec<String>, S
     Ok(lines)
 }
 
-/// Kind, rights, time and content of all that is in a folder.
+/// Returns the mode, modification time and contents of everything in a directory.
 fn listed(folder: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
     let (mut found, mut folders) = (BTreeMap::new(), vec![folder.to_owned()]);
     while let Some(inner) = folders.pop() {
@@ -64,7 +64,7 @@ fn listed(folder: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
     found
 }
 
-/// A folder with one of everything.
+/// Creates a directory that contains one of every kind of file.
 fn source(place: &Path) -> PathBuf {
     let source = place.join("source");
     fs::create_dir_all(source.join("deep/er")).unwrap();
@@ -88,7 +88,7 @@ fn a_folder_arrives_as_it_was() {
     assert_eq!(copied(&[&source], &place.path().join("new"), true), Ok(vec![]));
     assert_eq!(listed(&place.path().join("new")), expected);
     fs::create_dir(&there).unwrap();
-    // The second time all is there already, and stays so.
+    // On the second pass everything already exists, and must stay the same.
     for _ in 0..2 {
         assert_eq!(copied(&[&source], &there, false), Ok(vec![]));
         assert_eq!(copied(&[&source.join(".")], &there, false), Ok(vec![]));
@@ -108,7 +108,7 @@ fn a_slash_at_the_end_and_several_files_mean_a_folder() {
     fs::write(&b, "b").unwrap();
     let folder = PathBuf::from(format!("{}/", new.display()));
     assert!(copied(&[&a, &b], &new, false).unwrap_err().contains("no folder"));
-    // As a pattern has it, of which the caller cannot know how many files it stands for.
+    // With a pattern, the client cannot know in advance that several files will match.
     let target = Target { path: new.clone(), into_folder: false, confined: true };
     assert!(receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("no folder"));
     for file in [&a, &b] {
@@ -127,12 +127,12 @@ fn links_pipes_and_open_files_are_written_through() {
     fs::write(path("new"), "new").unwrap();
     fs::create_dir(path("dotfiles")).unwrap();
     symlink("dotfiles/rc", path("rc")).unwrap();
-    // At first there is nothing behind it.
+    // On the first pass the symlink is dangling.
     for _ in 0..2 {
         assert_eq!(copied(&[&path("new")], &path("rc"), true), Ok(vec![]));
         assert_eq!((path("rc").is_symlink(), fs::read(path("dotfiles/rc")).unwrap()), (true, b"new".to_vec()));
     }
-    // As the shell's `> shown` has it, and `/dev/stdout` leads there.
+    // Simulate the shell's `> shown`, where `/dev/stdout` links to the open file.
     let mut shown = OpenOptions::new().read(true).write(true).create_new(true).open(path("shown")).unwrap();
     symlink(crate::os::open::proc_path(std::os::fd::AsFd::as_fd(&shown)), path("stdout")).unwrap();
     assert_eq!(copied(&[&path("new")], &path("stdout"), true), Ok(vec![]));
@@ -218,7 +218,7 @@ fn a_file_that_cannot_be_replaced_is_written() {
     fs::write(path("old"), "old").unwrap();
     let source = source(place.path());
     let new = path("new").metadata().unwrap();
-    // As where a rename fails.
+    // This is the fallback for a failed rename.
     place::write_over(&path("new"), &path("old"), &new).unwrap();
     place::write_over(&source.join("holes"), &path("holes"), &source.join("holes").metadata().unwrap()).unwrap();
     assert_eq!(fs::read(path("old")).unwrap(), [b'n'; 5000]);
@@ -231,7 +231,7 @@ fn other_file_systems_are_written_to() {
     let (place, Ok(memory)) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm")) else { return };
     let source = source(place.path());
     fs::create_dir(place.path().join("to")).unwrap();
-    // A folder of the target is in another one.
+    // One directory of the destination is on another file system.
     symlink(memory.path(), place.path().join("to/source")).unwrap();
     fs::remove_file(source.join("holes")).unwrap();
     let expected = listed(&source);
@@ -256,7 +256,7 @@ fn what_cannot_be_read_is_named_and_the_rest_arrives() {
     assert!(path("new/source/good").is_file() && !path("new/source/socket").exists());
 }
 
-/// A log that grows for as long as it is read.
+/// Uses a log that keeps growing for as long as it is read.
 #[test]
 fn a_file_that_changes_is_sent_as_long_as_it_was() {
     struct Writer(File, Vec<u8>);
@@ -308,7 +308,7 @@ fn a_stream_that_is_cut_or_bad_changes_nothing() {
         vec![begin("f", FileKind::File, ""), begin("f", FileKind::File, ""), end(), end(), done()],
         vec![end(), done()],
         vec![begin("f", FileKind::File, ""), done()],
-        // A link, and a folder of the same name that would be behind it.
+        // A symlink followed by a directory of the same name, which must not be created through the link.
         vec![
             begin("d", FileKind::Folder, ""),
             begin("x", FileKind::Link, &out),
@@ -321,7 +321,7 @@ fn a_stream_that_is_cut_or_bad_changes_nothing() {
         stream.into_iter().for_each(|part| parts::add(part, &mut bytes));
         fails(&bytes);
     }
-    // Another name for what is not of the copy is a file that is missing.
+    // A hard link to a file outside the copy is reported as a failed file.
     let mut bytes = Vec::new();
     let names =
         [begin("d", FileKind::Folder, ""), begin("s", FileKind::Same, "../../source/same"), end(), end(), done()];

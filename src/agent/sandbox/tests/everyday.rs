@@ -1,4 +1,4 @@
-//! What builds and test suites take for granted on any machine.
+//! Tests that jobs get what builds and test suites expect of any machine.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -56,7 +56,7 @@ async fn a_job_is_in_the_groups_that_it_was_given_and_in_no_other() {
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let script = "id -G; grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | grep -vc 0000000000000000$; :";
         assert_eq!(job_output(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
-        // What the group may open it may, too.
+        // The job can open files that its groups may open.
         let Ok(seen) = tempfile::tempdir_in("/run") else { return skip("no place that jobs see") };
         fs::set_permissions(seen.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         let device = seen.path().join("device");
@@ -92,8 +92,8 @@ async fn a_daemon_that_answers_for_the_hosts_users_is_out_of_sight() {
     assert_eq!(printed, format!("remuda-{}\n", bench.roots.uid().unwrap()));
 }
 
-/// A state folder as the released 23df20b leaves it: the worker's number is too large for archives, and a job's folders are
-/// there.
+/// Starts from a state directory left by release 23df20b, in which the worker's uid is too large for tar archives and a
+/// job's directories remain.
 #[tokio::test]
 async fn a_worker_of_an_older_release_gets_a_better_number_once_it_is_clean() {
     if with_dedicated_user().is_none() {
@@ -119,7 +119,7 @@ async fn a_worker_of_an_older_release_gets_a_better_number_once_it_is_clean() {
             fs::remove_file(state.join("workers/ci.w-1/kept/left")).unwrap();
         });
         assert_eq!(bench.roots.uid(), Some(OLD));
-        // Until it is clean it keeps its number, by which what is left of it is known.
+        // The worker keeps its old uid until it is clean, because the uid identifies its leftovers.
         assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD}\n"));
         let receipt = cleanup::whole_in_a_test(&bench.roots, 7).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");

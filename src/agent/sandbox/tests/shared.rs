@@ -1,4 +1,5 @@
-//! Further executions under a lease: in the namespaces of one that runs, or after an older release's.
+//! Tests additional executions under a lease, both in a running execution's namespaces and after one started by an
+//! older release.
 
 use std::fs;
 
@@ -11,7 +12,7 @@ use crate::os::process;
 use crate::supervisor;
 use crate::supervisor::{ExecutionState, JobSpec};
 
-/// Starts a further execution under a lease.
+/// Starts an additional execution under a lease.
 async fn start(lease: &LeasePaths, id: &str, script: &str) -> LeasePaths {
     let execution = lease.execution(Some(id));
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
@@ -36,7 +37,7 @@ async fn a_command_in_namespaces_of_another_ends_with_its_own_supervisor() {
     );
 }
 
-/// The number of processes of the lease with this name.
+/// Returns the number of the lease's processes that have this name.
 fn running(lease: &LeasePaths, name: &[u8]) -> usize {
     marked(lease).iter().filter(|process| process.name == name).count()
 }
@@ -44,7 +45,7 @@ fn running(lease: &LeasePaths, name: &[u8]) -> usize {
 #[tokio::test]
 async fn others_go_on_when_the_supervisor_of_the_first_command_is_killed() {
     let Some(bench) = contained() else { return };
-    // One of the two is out of reach for signals to the job.
+    // One of the two processes is outside the job's process group, so signals to the job miss it.
     let lease = bench.start(7, "setsid sleep 1000 & exec sleep 1000").await;
     until("the first", || running(&lease, b"sleep") == 2).await;
     let further = start(&lease, "further", "exec tail -f /dev/null").await;
@@ -87,14 +88,14 @@ async fn a_command_that_is_said_to_be_killed_does_not_go_on() {
     let further = start(&lease, "further", "exec sleep 1000").await;
     let parent = || supervisor::supervisor_record(&further).unwrap().and_then(|record| record.main.and(record.init));
     until("both", || running(&lease, b"sleep") == 1 && parent().is_some()).await;
-    // Not the first of its namespaces, with which the kernel would end all.
+    // This init is not pid 1 of its namespaces, so the kernel does not kill its children for us.
     process::signal(parent().unwrap(), Signal::KILL, true).unwrap();
     assert_eq!(ended(&further).await.signal, 9);
     until("its end", || running(&lease, b"sleep") == 0).await;
     assert!(matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Running { .. }));
 }
 
-/// As if the agent had been upgraded during the lease: what 23df20b noted of it names no short paths.
+/// Simulates an agent upgrade during the lease: records written by release 23df20b have no short paths.
 #[tokio::test]
 async fn folders_are_found_under_a_lease_that_an_older_release_began() {
     let Some(bench) = contained() else { return };

@@ -1,4 +1,5 @@
-//! After a sync the worker has what the caller has, by the word of git itself; and results reach no place that was not asked for.
+//! Tests that a sync gives the worker the same files as the client, as verified by git, and that results are only
+//! written where requested.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -20,7 +21,7 @@ use super::stream::Writer;
 use super::*;
 use crate::transfer::Report;
 
-/// A caller's folder `here`, and a worker's `there`.
+/// A client directory named `here` and a worker directory named `there`.
 struct Pair(TempDir);
 
 impl Pair {
@@ -46,13 +47,13 @@ impl Pair {
         said.stdout
     }
 
-    /// The files that git sees on a side.
+    /// Lists the files that git sees on one side.
     fn seen(&self, side: &str) -> Vec<Vec<u8>> {
         let list = self.git(side, &["ls-files", "-z", "--others", "--exclude-standard"]);
         list.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect()
     }
 
-    /// Those, each with kind, executable bit and content.
+    /// Returns the type, executable bit and contents of each file that git sees on one side.
     fn content(&self, side: &str) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
         let read = |path: Vec<u8>| {
             let place = self.path(side).join(OsStr::from_bytes(&path));
@@ -83,18 +84,18 @@ impl Pair {
         self.sync_as("shop", 1).unwrap()
     }
 
-    /// Waits until what was written so far is trusted by its stamp.
+    /// Waits until the files written so far have reliable stamps, then syncs.
     fn settle(&self) {
         std::thread::sleep(Duration::from_millis(25));
         self.sync();
     }
 }
 
-/// Few, so that they meet: as file, link and folder in turn.
+/// The file names to choose from. There are few, so that each gets reused as a file, a symlink and a directory.
 const NAMES: [&[u8]; 7] = [b"a", b"b", b"out", b"x.o", b"-n \"\n\\", b"\xff\xfe", b"keep.o"];
 const RULES: [&str; 5] = ["*.o\n", "*.o\n!keep.o\n", "/out/\n", "b/**\n!b/a\n", "# none\n"];
 
-/// Does what a person or a job does to some path of a side.
+/// Makes a random edit to one side, as a person or a job might.
 fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> {
     let mut path = pair.path(side);
     for _ in 0..random.random_range(1..4) {
@@ -109,7 +110,7 @@ fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> 
     }
     let targets = ["a".into(), ".".into(), "..".into(), "nowhere".into(), pair.path("outside")];
     match random.random_range(0..12) {
-        // Of the same size, and with the same time.
+        // Keep the size and the modification time the same.
         byte @ 0..5_u8 => {
             fs::write(&path, [byte]).and_then(|()| File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH))
         }
@@ -189,7 +190,8 @@ fn one_lease_has_one_project() {
     assert_eq!(pair.sync_as("another", 2).unwrap().changed, 0);
 }
 
-/// Fetches `asked` from a worker that sends these files, and links where the text begins with `-> `. The lines said, or the error.
+/// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
+/// Returns the reported lines, or the error.
 fn fetched(pair: &Pair, asked: &str, comes: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
     let mut to = Writer::new(&mut stream).unwrap();
