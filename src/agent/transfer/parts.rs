@@ -45,12 +45,12 @@ impl<R: BufRead> PartReader<R> {
     pub(super) fn message<M: Message + Default>(&mut self) -> io::Result<M> {
         let length = self.length()?;
         if length > limits::MAX_PART_BYTES {
-            return Err(io::Error::new(ErrorKind::InvalidData, "this is no copy: a part of it is too long"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "invalid copy stream: a message is too long"));
         }
         self.bytes.resize(length, 0);
         self.from.read_exact(&mut self.bytes).map_err(explain_eof)?;
         let message = M::decode(&self.bytes[..]);
-        message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {error}")))
+        message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {error}")))
     }
 
     fn length(&mut self) -> io::Result<usize> {

@@ -68,7 +68,7 @@ impl Destination {
 }
 
 fn not_a_directory_error(path: &Path) -> io::Error {
-    io::Error::other(format!("{} is no folder, and there are several files", shown(path)))
+    io::Error::other(format!("cannot copy several files to {}, which is not a directory", shown(path)))
 }
 
 enum Step {
@@ -108,7 +108,7 @@ impl<'a> Placer<'a> {
                 Err(error) => return Err(error),
             };
             if !found.is_dir() && !placed.insert(name.clone()) {
-                self.report.failed(Path::new(&name), "there are two of this name");
+                self.report.failed(Path::new(&name), "another file in this copy has the same name");
                 continue;
             }
             let to = match place {
@@ -171,21 +171,21 @@ impl<'a> Placer<'a> {
             old => old?,
         };
         if old.is_symlink() && !new.is_symlink() {
-            let real = behind_links(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
+            let real = behind_links(to)?.ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
             let real = resolve(&real)?;
             if !self.may_follow_link_to(&real) {
                 let real = shown(&real);
-                return Err(io::Error::other(format!("is a link to {real}: name that one to have it written")));
+                return Err(io::Error::other(format!("is a link to {real}, outside the destination; copy to that path directly to write there")));
             }
             return Ok(Some(Step::Put(from.to_owned(), real)));
         }
         match (new.is_dir(), old.is_dir()) {
             (true, true) => merge(from, to, new).map(Some),
-            (true, false) => Err(io::Error::other("is no folder here, and one in the copy")),
-            (false, true) => Err(io::Error::other("is a folder here, and none in the copy")),
+            (true, false) => Err(io::Error::other("cannot replace a file with a directory")),
+            (false, true) => Err(io::Error::other("cannot replace a directory with a file")),
             (false, false) if old.is_file() || old.is_symlink() => replace(from, to, &new),
             (false, false) if old.file_type().is_fifo() && new.file_type().is_fifo() => replace(from, to, &new),
-            (false, false) => Err(io::Error::other("is no ordinary file, and stays")),
+            (false, false) => Err(io::Error::other("cannot replace a special file")),
         }
     }
 

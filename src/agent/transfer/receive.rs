@@ -86,17 +86,17 @@ fn stream(
     };
     loop {
         match parts.next()? {
-            Part::Begin(_) if has_begun => return Err(path_error(path, "takes one file")),
+            Part::Begin(_) if has_begun => return Err(path_error(path, "can only receive a single file")),
             Part::Begin(file) if file.kind() == FileKind::File => has_begun = true,
             Part::Begin(_) => {
-                return Err(path_error(path, "takes a file, and no folder: `tar` on the worker writes one as a stream"));
+                return Err(path_error(path, "cannot write a directory to a stream; run `tar` on the worker instead"));
             }
             Part::Data(CopiedData { offset, data }) => {
                 fill(&mut to, &mut written, offset)?;
                 to.write_all(&data)?;
                 written += data.len() as u64;
             }
-            Part::End(CopiedEnd { cut: true, .. }) => report.failed(path, "has only a part of the file"),
+            Part::End(CopiedEnd { cut: true, .. }) => report.failed(path, "received only part of the file"),
             Part::End(CopiedEnd { size, .. }) => fill(&mut to, &mut written, size)?,
             Part::Done(_) => return to.flush(),
         }
@@ -136,7 +136,7 @@ impl IncomingCopy<'_> {
             }
             Part::End(end) => self.end(&end)?,
             Part::Done(_) if self.open.is_empty() => return Ok(false),
-            Part::Done(_) => return Err(invalid_stream("it ends within a file")),
+            Part::Done(_) => return Err(invalid_stream("it ends in the middle of a file")),
         }
         Ok(true)
     }
@@ -144,7 +144,7 @@ impl IncomingCopy<'_> {
     fn begin(&mut self, mut file: CopiedFile) -> io::Result<()> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
-            Some(open) if open.file.kind() != FileKind::Folder => return Err(invalid_stream("a file is within a file")),
+            Some(open) if open.file.kind() != FileKind::Folder => return Err(invalid_stream("an entry is nested inside a file")),
             Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a name is none")),
             Some(open) if !open.is_created => {
                 self.open.push(OpenEntry { file, content: None, is_created: false });
@@ -191,7 +191,7 @@ impl IncomingCopy<'_> {
                 fs::hard_link(&first, path).or_else(|_| fs::copy(&first, path).map(drop)).map(|()| None)
             }
             FileKind::Unspecified => {
-                Err(io::Error::new(ErrorKind::Unsupported, "is of a kind that this release does not know"))
+                Err(io::Error::new(ErrorKind::Unsupported, "has a file type that this release does not support"))
             }
         }
     }
@@ -201,15 +201,15 @@ impl IncomingCopy<'_> {
         let mut found = self.staged.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
         for name in path.iter() {
             if !is_plain_name(name) || !fs::symlink_metadata(&found)?.is_dir() {
-                return Err(invalid_stream("another name is for no file of the copy"));
+                return Err(invalid_stream("a hard link points outside the copy"));
             }
             found.push(name);
         }
-        if fs::symlink_metadata(&found)?.is_file() { Ok(found) } else { Err(invalid_stream("another name is for no file")) }
+        if fs::symlink_metadata(&found)?.is_file() { Ok(found) } else { Err(invalid_stream("a hard link does not point to a regular file")) }
     }
 
     fn end(&mut self, end: &CopiedEnd) -> io::Result<()> {
-        let Some(OpenEntry { file, content, is_created }) = self.open.pop() else { return Err(invalid_stream("it ends twice")) };
+        let Some(OpenEntry { file, content, is_created }) = self.open.pop() else { return Err(invalid_stream("an end marker has no matching file")) };
         if end.cut && is_created {
             fs::remove_file(&self.current_path)?;
         } else if is_created {
@@ -258,5 +258,5 @@ impl IncomingCopy<'_> {
 }
 
 fn invalid_stream(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("this is no copy: {why}"))
+    io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {why}"))
 }

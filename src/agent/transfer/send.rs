@@ -197,7 +197,7 @@ impl<'a, W: Write> Sender<'a, W> {
     /// Reports an unreadable entry. If it was deleted after its directory was listed, this is only a warning.
     fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
         match error.kind() {
-            ErrorKind::NotFound => self.report.warn(path, "was removed meanwhile"),
+            ErrorKind::NotFound => self.report.warn(path, "was removed during the copy"),
             _ => self.report.failed(path, error_message(error)),
         }
     }
@@ -218,7 +218,7 @@ impl<'a, W: Write> Sender<'a, W> {
             return self.end(0);
         } else if !kind.is_file() {
             self.report
-                .warn(path, if kind.is_socket() { "is a socket, and left out" } else { "is a device, and left out" });
+                .warn(path, if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" });
         } else if found.nlink() > 1 {
             let file = (found.dev(), found.ino());
             if let Some(first) = self.sent.get(&file).cloned() {
@@ -252,7 +252,7 @@ impl<'a, W: Write> Sender<'a, W> {
         let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
         let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found))) {
             Ok(opened) if opened.1.is_file() => opened,
-            Ok(_) => return self.failed(path, "has become another kind of file"),
+            Ok(_) => return self.failed(path, "is no longer a regular file"),
             Err(error) if listed => {
                 self.report_unreadable(path, &error);
                 return Ok(());

@@ -249,7 +249,7 @@ fn what_cannot_be_read_is_named_and_the_rest_arrives() {
     fs::write(path("source/good"), "").unwrap();
     std::os::unix::net::UnixListener::bind(path("source/socket")).unwrap();
     let (stream, said) = sent(&[&path("none"), &path("source")]);
-    assert!(said[0].starts_with("no file or folder ") && said[1].ends_with("is a socket, and left out"), "{said:?}");
+    assert!(said[0].starts_with("no file or folder ") && said[1].ends_with("skipped because it is a socket"), "{said:?}");
     let target = Target { path: path("new/"), into_folder: true, confined: true };
     let (mut report, _) = report();
     receive(&target, &stream[..], &mut report).unwrap();

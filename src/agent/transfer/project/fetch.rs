@@ -50,7 +50,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
-            _ => return Err(protocol_error("a part is out of place")),
+            _ => return Err(protocol_error("received an unexpected message")),
         };
         let (kind, path) = (files::kind_of(&file)?, as_path(&file.path));
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::covers(asked, path)) {
@@ -81,7 +81,7 @@ fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
     }
     let directory = parent_of(path).unwrap_or_default();
     if !directory.is_empty() {
-        tree.create_directory(directory, &|_| Err(io::Error::other("is a file or a link here, and a folder on the worker")))?;
+        tree.create_directory(directory, &|_| Err(io::Error::other("is a file or symlink locally, but a directory on the worker")))?;
     }
     Stage::make(&tree.path(directory), false)
 }
@@ -134,7 +134,7 @@ fn place_result(
     let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
     match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
-            return Err(io::Error::other("is a file on the worker, and none here"));
+            return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
         }
         Some(old) if has_same_mode(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
         Some(old) if changed_at(&old) > wanted.since => {
@@ -142,7 +142,7 @@ fn place_result(
             let other = shown(as_path(&path));
             report.warn(
                 as_path(&file.path),
-                format_args!("was changed here meanwhile, and stays: the job's is {other}"),
+                format_args!("was modified locally during the job and was kept; the job's version is in {other}"),
             );
         }
         _ => {}

@@ -33,7 +33,7 @@ pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
     let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
-    if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has no proper path or kind")) }
+    if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has an invalid path or type")) }
 }
 
 /// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,

@@ -58,5 +58,5 @@ pub(super) struct ProjectLocation {
 
 /// Builds the error for a protocol violation by the other side.
 fn protocol_error(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the exchange of files is broken: {why}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("protocol error in the file transfer: {why}"))
 }

@@ -25,8 +25,8 @@ use crate::transfer::{with_path, is_below};
 /// Receives a project and makes the working directory match it.
 pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
-    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("no offer")) };
-    let key = Key::try_from(offer.key).map_err(|_| protocol_error("no key"))?;
+    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };
+    let key = Key::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
     // Allow one sync at a time, if the file system supports locks.
     let directory = File::open(&place.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
@@ -49,7 +49,7 @@ pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to:
             Part::Removed(path) if is_below(&path) => incoming.remove(&path)?,
             Part::File(file) if incoming.files.len() <= FILES_MAX => incoming.write(file, &mut from)?,
             Part::Done(ignored) => break ignored,
-            _ => return Err(protocol_error("a part is out of place")),
+            _ => return Err(protocol_error("received an unexpected message")),
         }
     };
     sweep::sweep(&place.folder, &incoming.files, &ignored)?;

@@ -53,7 +53,7 @@ pub(in crate::transfer) fn send_results(
             results.report.warn(Path::new(path), "no such file on the worker, so it is not fetched");
         } else if newest.is_some() && newest < synced {
             // Warn, so that a report from an earlier run is not mistaken for this job's.
-            results.report.warn(Path::new(path), "was there before this job, which has not written it");
+            results.report.warn(Path::new(path), "is left over from an earlier job; this job did not write it");
         }
     }
     let mut files = results.files;
@@ -95,7 +95,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
 
 fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
     match error.kind() {
-        ErrorKind::NotFound => report.warn(path, "was removed meanwhile"),
+        ErrorKind::NotFound => report.warn(path, "was removed during the copy"),
         _ => report.failed(path, error_message(error)),
     }
 }

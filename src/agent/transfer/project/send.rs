@@ -87,7 +87,7 @@ pub fn send(
     let mut tree = Tree::new(&top);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
-    let Part::Summary(summary) = from.next()? else { return Err(protocol_error("no summary")) };
+    let Part::Summary(summary) = from.next()? else { return Err(protocol_error("expected a summary of the worker's files")) };
     let (changed, removed) = match summary.digests.len() / groups::DIGEST_BYTES {
         // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
@@ -128,7 +128,7 @@ fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut 
     for path in paths {
         let Some(found) = tree.metadata(&path)? else { continue };
         let Some(mode) = mode_of(&found) else {
-            report.warn(as_path(&path), "is no file, link or folder, and is left out");
+            report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
         let known = index.files.get(&path).filter(|known| known.stamp == Some(Stamp::of(&found))).copied();
@@ -177,7 +177,7 @@ fn compare(
                 worker_files.insert(file.path.clone(), file);
             }
             Part::Done(_) => break,
-            _ => return Err(protocol_error("no list of files")),
+            _ => return Err(protocol_error("expected a list of files")),
         }
     }
     let mut changed = Vec::new();
@@ -220,6 +220,6 @@ fn send_file(
             Ok(()) | Err(_) => {}
         }
     }
-    report.warn(as_path(path), "changed each time while it was sent");
+    report.warn(as_path(path), "kept changing while it was being sent");
     Ok(None)
 }

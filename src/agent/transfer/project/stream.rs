@@ -77,7 +77,7 @@ impl<R: Read> Reader<R> {
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             let message = self.0.message::<ProjectPart>().map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the exchange of files was cut short"),
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the file transfer ended unexpectedly"),
                 _ => error,
             })?;
             if let Some(part) = message.part {
@@ -93,7 +93,7 @@ impl<R: Read> Reader<R> {
             match self.next()? {
                 Part::Data(data) => take(&data)?,
                 Part::End(end) => return Ok(!end.cut),
-                _ => return Err(protocol_error("a file does not end")),
+                _ => return Err(protocol_error("a file has no end marker")),
             }
         }
     }
@@ -103,7 +103,7 @@ impl<R: Read> Reader<R> {
         let mut target = Vec::new();
         let is_whole = self.content(|data| {
             target.extend_from_slice(data);
-            if target.len() > PATH_MAX { Err(protocol_error("a link is too long")) } else { Ok(()) }
+            if target.len() > PATH_MAX { Err(protocol_error("a symlink's target is too long")) } else { Ok(()) }
         })?;
         Ok(is_whole.then_some(target))
     }

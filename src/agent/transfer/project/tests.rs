@@ -221,8 +221,8 @@ fn results_are_written_through_no_link_and_into_no_repository() {
         (&[("out/y", "-> ../../outside")], "out/y: is a link to ../../outside, outside the project"),
         (&[("out/z", "-> up/../..")], "out/z: is a link to up/../.., outside the project"),
         (&[("out/g", "-> ../.git/hooks")], "out/g: is a link to ../.git/hooks, outside the project"),
-        (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or a link here"),
-        (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or a link here"),
+        (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or symlink locally"),
+        (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or symlink locally"),
         (&[(".git/config", "x")], ".git/config: nothing is fetched into .git"),
         (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: nothing is fetched into .git"),
     ] {
@@ -239,7 +239,7 @@ fn results_that_were_not_asked_for_are_refused() {
     let pair = Pair::new();
     for path in ["Makefile", "outer/x", "out/../Makefile", "../outside/x", "/x", "out//x"] {
         let refused = fetched(&pair, "out", &[(path, "x")]).unwrap_err();
-        assert!(refused.starts_with("the exchange of files is broken"), "{path}: {refused}");
+        assert!(refused.starts_with("protocol error in the file transfer"), "{path}: {refused}");
     }
     assert_eq!(fetched(&pair, "out", &[("out/app", "x")]), Ok(Vec::new()));
     assert_eq!(pair.seen("here"), [b"out/app"]);
