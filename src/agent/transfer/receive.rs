@@ -145,7 +145,7 @@ impl IncomingCopy<'_> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
             Some(open) if open.file.kind() != FileKind::Folder => return Err(invalid_stream("an entry is nested inside a file")),
-            Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a name is none")),
+            Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a file name is not allowed")),
             Some(open) if !open.is_created => {
                 self.open.push(OpenEntry { file, content: None, is_created: false });
                 self.current_path.push(name);
@@ -157,7 +157,7 @@ impl IncomingCopy<'_> {
                 self.current_path.push(self.staged.len().to_string());
                 self.staged.push(StagedEntry { path: self.current_path.clone(), name });
             }
-            None => return Err(invalid_stream("a name is none")),
+            None => return Err(invalid_stream("a file name is not allowed")),
         }
         let made = self.make(&file);
         let is_created = made.is_ok();

@@ -107,10 +107,10 @@ fn a_slash_at_the_end_and_several_files_mean_a_folder() {
     fs::write(&a, "a").unwrap();
     fs::write(&b, "b").unwrap();
     let folder = PathBuf::from(format!("{}/", new.display()));
-    assert!(copied(&[&a, &b], &new, false).unwrap_err().contains("no folder"));
+    assert!(copied(&[&a, &b], &new, false).unwrap_err().contains("not a directory"));
     // With a pattern, the client cannot know in advance that several files will match.
     let target = Target { path: new.clone(), into_folder: false, confined: true };
-    assert!(receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("no folder"));
+    assert!(receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("not a directory"));
     for file in [&a, &b] {
         assert_eq!(copied(&[file], &folder, false), Ok(vec![]));
     }
