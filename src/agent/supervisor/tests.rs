@@ -15,14 +15,14 @@ fn output(lease: &LeasePaths, stream: Stream) -> String {
 }
 
 #[tokio::test]
-async fn a_job_has_its_folders_and_its_end_is_on_record() {
+async fn job_gets_its_directories_and_its_exit_is_recorded() {
     for bench in Bench::with_and_without_groups() {
         let lease = bench.start(7, "pwd; echo $TMPDIR $HOME $REMUDA_WORKER $REMUDA_EPOCH; echo no >&2; exit 3").await;
         let exit = ended(&lease).await;
         assert_eq!((exit.code, exit.signal, exit.failure.as_str()), (3, 0, ""));
         let text = output(&lease, Stream::Stdout);
-        let ways = lease.ways();
-        let [work, tmp, home] = [ways.work, ways.tmp, ways.home].map(|path| path.display().to_string());
+        let paths = lease.ways();
+        let [work, tmp, home] = [paths.work, paths.tmp, paths.home].map(|path| path.display().to_string());
         assert_eq!(text, format!("{work}\n{tmp} {home} pools/ci/workers/w-1 7\n"));
         assert_eq!(output(&lease, Stream::Stderr), "no\n");
         assert_eq!((exit.stdout_bytes, exit.stderr_bytes), (text.len() as u64, 3));
@@ -30,7 +30,7 @@ async fn a_job_has_its_folders_and_its_end_is_on_record() {
 }
 
 #[tokio::test]
-async fn one_execution_per_lease_whoever_asks() {
+async fn concurrent_starts_run_the_job_once() {
     let bench = Bench::without(&[]);
     let lease = bench.roots.lease(7);
     assert_eq!(execution_state(&lease).unwrap(), ExecutionState::None);
@@ -62,7 +62,7 @@ async fn nothing_starts_after_the_stop() {
 
 /// An interactive shell ignores SIGTERM, so without SIGHUP it would run until the grace period ends.
 #[tokio::test]
-async fn a_shell_at_a_terminal_ends_as_soon_as_its_lease() {
+async fn terminal_shell_exits_promptly_when_its_lease_ends() {
     for bench in [Bench::without(&[]), Bench::plain(&["cgroup"])] {
         let lease = bench.roots.lease(7).execution(Some("shell"));
         let terminal = Some(TerminalSize { rows: 24, columns: 80 });
@@ -91,7 +91,7 @@ async fn commands_that_cannot_be_started_end_like_in_a_shell() {
 }
 
 #[tokio::test]
-async fn input_is_taken_once_and_ends() {
+async fn input_is_deduplicated_and_ends_at_eof() {
     let bench = Bench::without(&[]);
     let lease = bench.roots.lease(7);
     let spec = JobSpec { command: vec!["cat".to_owned()], input: true, ..JobSpec::default() };
@@ -132,7 +132,7 @@ async fn input_is_pushed_back_while_the_job_is_behind() {
 }
 
 /// Writes all of `data` to a job's input as fast as the job accepts it.
-async fn give(lease: &LeasePaths, data: &[u8]) {
+async fn write_all_input(lease: &LeasePaths, data: &[u8]) {
     let mut accepted = 0;
     until("all input accepted", || {
         let rest = &data[accepted..];
@@ -157,7 +157,7 @@ async fn a_large_input_arrives_whole_however_it_is_read() {
         let lease = bench.roots.lease(epoch);
         let command = ["sh", "-c", reader].map(str::to_owned).to_vec();
         start_job(&lease, &JobSpec { command, input: true, ..JobSpec::default() }).await.unwrap();
-        give(&lease, &data).await;
+        write_all_input(&lease, &data).await;
         let exit = ended(&lease).await;
         assert_eq!((exit.code, exit.stdin_bytes), (0, Some(data.len() as u64)));
         assert!(fs::read(lease.work().join("got")).unwrap() == data, "{reader}");
@@ -216,7 +216,7 @@ async fn a_job_ignores_no_signal_that_its_agent_ignores() {
 }
 
 #[test]
-fn a_job_outlives_what_started_it() {
+fn job_outlives_the_runtime_that_started_it() {
     let bench = Bench::without(&[]);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let script = "while [ ! -e go ]; do sleep 0.01; done; echo still here";
@@ -245,7 +245,7 @@ async fn a_supervisor_that_vanishes_or_a_reboot_is_a_lost_job() {
 /// A power cut undoes anything that was not synced: renames, and the contents of records that are meaningless after a
 /// reboot.
 #[tokio::test]
-async fn what_a_power_cut_leaves_of_the_records_is_understood() {
+async fn recovers_the_state_from_records_damaged_by_a_power_cut() {
     let bench = Bench::without(&["cgroup"]);
     let lease = bench.start(7, "exit 3").await;
     let known = ended(&lease).await;
@@ -281,7 +281,7 @@ async fn the_end_is_recorded_while_a_daemon_holds_the_output() {
 
 /// The output must be kept whether the supervisor first notices the last process's exit or its output.
 #[tokio::test]
-async fn the_last_words_of_a_daemon_are_kept() {
+async fn keeps_the_final_output_of_a_daemon() {
     let bench = Bench::plain(&["cgroup"]);
     for epoch in 1..=4 {
         let script = "(while [ ! -e go ]; do sleep 0.01; done; echo last) & echo $! > daemon";
@@ -300,40 +300,40 @@ async fn the_last_words_of_a_daemon_are_kept() {
 
 /// Returns a test host whose state directory is on a tiny filesystem, or `None` if mounting is not permitted.
 fn on_a_small_disk() -> Option<(tempfile::TempDir, Bench)> {
-    let place = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let options = c"size=1m,nr_inodes=200";
     let flags = rustix::mount::MountFlags::empty();
-    if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, options).is_err() {
+    if rustix::mount::mount("tmpfs", temp_dir.path(), "tmpfs", flags, options).is_err() {
         crate::host::trial::skip("no right to mount");
         return None;
     }
-    let bench = Bench::within(place.path(), &["cgroup"]);
-    Some((place, bench))
+    let bench = Bench::within(temp_dir.path(), &["cgroup"]);
+    Some((temp_dir, bench))
 }
 
 #[tokio::test]
 async fn a_job_that_fills_the_disk_has_its_status_recorded_and_can_be_cleaned() {
     let fills = ["cat /dev/zero > full", "i=0; while : > file-$i; do i=$((i+1)); done"];
     for fill in fills {
-        let Some((place, bench)) = on_a_small_disk() else { return };
+        let Some((temp_dir, bench)) = on_a_small_disk() else { return };
         let script = format!("({fill}) 2> /dev/null; sleep 1000 & exit 3");
         let lease = bench.start(7, &script).await;
         assert_eq!(ended(&lease).await.code, 3, "{fill}");
         // Fill the disk again, since replacing a record may have freed space after the job filled it.
-        let more = |number: u32| fs::write(place.path().join(format!("more-{number}")), vec![0; 64 << 10]);
+        let more = |number: u32| fs::write(temp_dir.path().join(format!("more-{number}")), vec![0; 64 << 10]);
         assert!((0..1000).any(|number| more(number).is_err()), "the disk is full: {fill}");
         assert!(stop_lease(&lease, Duration::from_secs(5), &Default::default()).await.unwrap(), "{fill}");
         assert!(matches!(start_job(&lease, &JobSpec::default()).await, Ok(StartOutcome::Existing)));
         let receipt = crate::cleanup::whole_in_a_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{fill}: {receipt:#?}");
         drop(bench);
-        rustix::mount::unmount(place.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
+        rustix::mount::unmount(temp_dir.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
     }
 }
 
 #[tokio::test]
-async fn an_input_that_the_disk_has_taken_in_part_goes_on() {
-    let Some((place, bench)) = on_a_small_disk() else { return };
+async fn input_resumes_after_a_partial_write_to_a_full_disk() {
+    let Some((temp_dir, bench)) = on_a_small_disk() else { return };
     let lease = bench.roots.lease(7);
     let spec = JobSpec { command: vec!["wc".to_owned(), "-c".to_owned()], input: true, ..JobSpec::default() };
     start_job(&lease, &spec).await.unwrap();
@@ -352,7 +352,7 @@ async fn an_input_that_the_disk_has_taken_in_part_goes_on() {
     .await;
     assert_eq!(ended(&lease).await.stdin_bytes, Some(all));
     drop(bench);
-    rustix::mount::unmount(place.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
+    rustix::mount::unmount(temp_dir.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
 }
 
 /// This matters because clients poll for room repeatedly.
@@ -378,7 +378,7 @@ fn a_supervisor_is_not_woken_by_input_that_there_is_no_room_for() {
 }
 
 #[tokio::test]
-async fn the_record_is_written_once_it_can_be() {
+async fn retries_writing_the_exit_record() {
     let bench = Bench::without(&["cgroup"]);
     let lease = bench.start(7, "while [ ! -e go ]; do sleep 0.01; done; exit 4").await;
     // Put a directory at the record's path, so that renaming the record fails until it is removed.
@@ -413,7 +413,7 @@ async fn input_written_twice_at_once_arrives_once() {
 }
 
 #[tokio::test]
-async fn records_and_streams_are_the_agents_alone() {
+async fn only_the_agent_can_access_records() {
     use std::os::unix::fs::PermissionsExt;
     let bench = Bench::without(&["cgroup"]);
     let lease = bench.start(7, "echo out; echo err >&2").await;

@@ -15,8 +15,8 @@ use super::*;
 /// Returns a report and the lines that it collects.
 fn report() -> (Report, Arc<Mutex<Vec<String>>>) {
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let said = Arc::clone(&lines);
-    (Report::new(move |line| said.lock().unwrap().push(line)), lines)
+    let messages = Arc::clone(&lines);
+    (Report::new(move |line| messages.lock().unwrap().push(line)), lines)
 }
 
 fn sent(sources: &[&Path]) -> (Vec<u8>, Vec<String>) {
@@ -41,9 +41,9 @@ fn copied(sources: &[&Path], to: &Path, confined: bool) -> Result<Vec<String>, S
 }
 
 /// Returns the mode, modification time and contents of everything in a directory.
-fn listed(folder: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
-    let (mut found, mut folders) = (BTreeMap::new(), vec![folder.to_owned()]);
-    while let Some(inner) = folders.pop() {
+fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
+    let (mut found, mut pending) = (BTreeMap::new(), vec![directory.to_owned()]);
+    while let Some(inner) = pending.pop() {
         for entry in fs::read_dir(inner).unwrap() {
             let path = entry.unwrap().path();
             let status = path.symlink_metadata().unwrap();
@@ -51,13 +51,13 @@ fn listed(folder: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
                 kind if kind.is_symlink() => fs::read_link(&path).unwrap().into_os_string().into_vec(),
                 kind if kind.is_file() && status.len() < 1 << 20 => fs::read(&path).unwrap(),
                 kind if kind.is_dir() => {
-                    folders.push(path.clone());
+                    pending.push(path.clone());
                     Vec::new()
                 }
                 _ => Vec::new(),
             };
             let (name, content) =
-                (path.strip_prefix(folder).unwrap().to_owned(), String::from_utf8_lossy(&content).into_owned());
+                (path.strip_prefix(directory).unwrap().to_owned(), String::from_utf8_lossy(&content).into_owned());
             found.insert(name, (status.mode(), status.mtime(), status.mtime_nsec(), content));
         }
     }
@@ -65,8 +65,8 @@ fn listed(folder: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
 }
 
 /// Creates a directory that contains one of every kind of file.
-fn source(place: &Path) -> PathBuf {
-    let source = place.join("source");
+fn source(temp_dir: &Path) -> PathBuf {
+    let source = temp_dir.join("source");
     fs::create_dir_all(source.join("deep/er")).unwrap();
     fs::write(source.join(OsString::from_vec(b"caf\xe9".to_vec())), "latin").unwrap();
     fs::write(source.join("deep/a"), [b'a'; 30]).unwrap();
@@ -81,12 +81,12 @@ fn source(place: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_folder_arrives_as_it_was() {
-    let place = tempfile::tempdir().unwrap();
-    let (source, there) = (source(place.path()), place.path().join("there"));
+fn copies_a_directory_exactly() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (source, there) = (source(temp_dir.path()), temp_dir.path().join("there"));
     let expected = listed(&source);
-    assert_eq!(copied(&[&source], &place.path().join("new"), true), Ok(vec![]));
-    assert_eq!(listed(&place.path().join("new")), expected);
+    assert_eq!(copied(&[&source], &temp_dir.path().join("new"), true), Ok(vec![]));
+    assert_eq!(listed(&temp_dir.path().join("new")), expected);
     fs::create_dir(&there).unwrap();
     // On the second pass everything already exists, and must stay the same.
     for _ in 0..2 {
@@ -101,29 +101,29 @@ fn a_folder_arrives_as_it_was() {
 }
 
 #[test]
-fn a_slash_at_the_end_and_several_files_mean_a_folder() {
-    let place = tempfile::tempdir().unwrap();
-    let [a, b, new] = ["a", "b", "new"].map(|name| place.path().join(name));
+fn trailing_slash_or_several_sources_require_a_directory() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let [a, b, new] = ["a", "b", "new"].map(|name| temp_dir.path().join(name));
     fs::write(&a, "a").unwrap();
     fs::write(&b, "b").unwrap();
-    let folder = PathBuf::from(format!("{}/", new.display()));
+    let directory = PathBuf::from(format!("{}/", new.display()));
     assert!(copied(&[&a, &b], &new, false).unwrap_err().contains("not a directory"));
     // With a pattern, the client cannot know in advance that several files will match.
     let target = Target { path: new.clone(), into_folder: false, confined: true };
     assert!(receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("not a directory"));
     for file in [&a, &b] {
-        assert_eq!(copied(&[file], &folder, false), Ok(vec![]));
+        assert_eq!(copied(&[file], &directory, false), Ok(vec![]));
     }
     assert_eq!(listed(&new).into_keys().collect::<Vec<_>>(), ["a", "b"].map(PathBuf::from));
-    let folder = place.path().join("newer/");
-    assert_eq!(copied(&[&a, &new], &folder, false), Ok(vec![]));
-    assert!(folder.join("a").is_file() && folder.join("new/b").is_file());
+    let directory = temp_dir.path().join("newer/");
+    assert_eq!(copied(&[&a, &new], &directory, false), Ok(vec![]));
+    assert!(directory.join("a").is_file() && directory.join("new/b").is_file());
 }
 
 #[test]
 fn links_pipes_and_open_files_are_written_through() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     fs::write(path("new"), "new").unwrap();
     fs::create_dir(path("dotfiles")).unwrap();
     symlink("dotfiles/rc", path("rc")).unwrap();
@@ -149,19 +149,19 @@ fn links_pipes_and_open_files_are_written_through() {
 }
 
 #[test]
-fn no_link_leads_a_confined_copy_out_of_its_place() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
-    for folder in ["first", "second/x", "second/inner", "out/real", "outside"] {
-        fs::create_dir_all(path(folder)).unwrap();
+fn confined_copy_does_not_follow_symlinks_out_of_the_destination() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
+    for directory in ["first", "second/x", "second/inner", "out/real", "outside"] {
+        fs::create_dir_all(path(directory)).unwrap();
     }
     symlink(path("outside"), path("first/x")).unwrap();
     symlink("real", path("first/inner")).unwrap();
     fs::write(path("second/x/key"), "").unwrap();
     fs::write(path("second/inner/file"), "").unwrap();
     assert_eq!(copied(&[&path("first/.")], &path("out"), true), Ok(vec![]));
-    let said = copied(&[&path("second/.")], &path("out"), true).unwrap();
-    assert!(said.len() == 1 && said[0].contains("is a link to"), "{said:?}");
+    let messages = copied(&[&path("second/.")], &path("out"), true).unwrap();
+    assert!(messages.len() == 1 && messages[0].contains("is a link to"), "{messages:?}");
     assert!(fs::read_dir(path("outside")).unwrap().next().is_none());
     assert!(path("out/real/file").is_file(), "within the place links are followed");
     // An unconfined copy follows every link.
@@ -172,27 +172,27 @@ fn no_link_leads_a_confined_copy_out_of_its_place() {
 #[test]
 fn a_confined_copy_resolves_the_whole_target_of_a_symlink() {
     for target in ["..", "../", "./..", "inner/../..", "exit/.", "exit/", "exit/out/.."] {
-        let place = tempfile::tempdir().unwrap();
-        let path = |name: &str| place.path().join(name);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| temp_dir.path().join(name);
         for directory in ["first/inner", "second/up", "out"] {
             fs::create_dir_all(path(directory)).unwrap();
         }
-        symlink(place.path(), path("first/exit")).unwrap();
+        symlink(temp_dir.path(), path("first/exit")).unwrap();
         symlink(target, path("first/up")).unwrap();
         fs::write(path("second/up/notes"), "theirs").unwrap();
         fs::write(path("notes"), "mine").unwrap();
 
         assert_eq!(copied(&[&path("first/.")], &path("out"), true), Ok(vec![]));
-        let said = copied(&[&path("second/.")], &path("out"), true).unwrap();
+        let messages = copied(&[&path("second/.")], &path("out"), true).unwrap();
         assert_eq!(fs::read_to_string(path("notes")).unwrap(), "mine", "{target}");
-        assert!(said.len() == 1 && said[0].contains("is a link to"), "{target}: {said:?}");
+        assert!(messages.len() == 1 && messages[0].contains("is a link to"), "{target}: {messages:?}");
     }
 }
 
 #[test]
 fn an_unnamed_symlink_is_not_read_as_a_directory() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     for directory in ["out", "outside"] {
         fs::create_dir(path(directory)).unwrap();
     }
@@ -211,12 +211,12 @@ fn an_unnamed_symlink_is_not_read_as_a_directory() {
 }
 
 #[test]
-fn a_file_that_cannot_be_replaced_is_written() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
+fn overwrites_a_file_in_place_if_it_cannot_be_replaced() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     fs::write(path("new"), [b'n'; 5000]).unwrap();
     fs::write(path("old"), "old").unwrap();
-    let source = source(place.path());
+    let source = source(temp_dir.path());
     let new = path("new").metadata().unwrap();
     // This is the fallback for a failed rename.
     place::write_over(&path("new"), &path("old"), &new).unwrap();
@@ -228,28 +228,28 @@ fn a_file_that_cannot_be_replaced_is_written() {
 
 #[test]
 fn other_file_systems_are_written_to() {
-    let (place, Ok(memory)) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm")) else { return };
-    let source = source(place.path());
-    fs::create_dir(place.path().join("to")).unwrap();
+    let (temp_dir, Ok(memory)) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm")) else { return };
+    let source = source(temp_dir.path());
+    fs::create_dir(temp_dir.path().join("to")).unwrap();
     // One directory of the destination is on another file system.
-    symlink(memory.path(), place.path().join("to/source")).unwrap();
+    symlink(memory.path(), temp_dir.path().join("to/source")).unwrap();
     fs::remove_file(source.join("holes")).unwrap();
     let expected = listed(&source);
     for _ in 0..2 {
-        assert_eq!(copied(&[&source], &place.path().join("to"), false), Ok(vec![]));
+        assert_eq!(copied(&[&source], &temp_dir.path().join("to"), false), Ok(vec![]));
         assert_eq!(listed(memory.path()), expected);
     }
 }
 
 #[test]
-fn what_cannot_be_read_is_named_and_the_rest_arrives() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
+fn reports_unreadable_files_and_copies_the_rest() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
     fs::create_dir(path("source")).unwrap();
     fs::write(path("source/good"), "").unwrap();
     std::os::unix::net::UnixListener::bind(path("source/socket")).unwrap();
-    let (stream, said) = sent(&[&path("none"), &path("source")]);
-    assert!(said[0].starts_with("no file or folder ") && said[1].ends_with("skipped because it is a socket"), "{said:?}");
+    let (stream, messages) = sent(&[&path("none"), &path("source")]);
+    assert!(messages[0].starts_with("no file or folder ") && messages[1].ends_with("skipped because it is a socket"), "{messages:?}");
     let target = Target { path: path("new/"), into_folder: true, confined: true };
     let (mut report, _) = report();
     receive(&target, &stream[..], &mut report).unwrap();
@@ -258,7 +258,7 @@ fn what_cannot_be_read_is_named_and_the_rest_arrives() {
 
 /// Uses a log that keeps growing for as long as it is read.
 #[test]
-fn a_file_that_changes_is_sent_as_long_as_it_was() {
+fn growing_file_is_sent_at_its_original_length() {
     struct Writer(File, Vec<u8>);
     impl io::Write for &mut Writer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -269,26 +269,26 @@ fn a_file_that_changes_is_sent_as_long_as_it_was() {
             Ok(())
         }
     }
-    let place = tempfile::tempdir().unwrap();
-    let log = place.path().join("log");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let log = temp_dir.path().join("log");
     fs::write(&log, [b'x'; 1 << 20]).unwrap();
-    let (mut report, said) = report();
+    let (mut report, messages) = report();
     let mut writer = Writer(OpenOptions::new().append(true).open(&log).unwrap(), Vec::new());
     let mut sender = Sender::new(&mut writer, &mut report);
     sender.send(&log).unwrap();
     sender.finish().unwrap();
-    assert!(said.lock().unwrap()[0].ends_with("changed while it was copied") && report.failures() == 0);
-    let to = place.path().join("copy");
+    assert!(messages.lock().unwrap()[0].ends_with("changed while it was copied") && report.failures() == 0);
+    let to = temp_dir.path().join("copy");
     let target = Target { path: to.clone(), into_folder: false, confined: true };
     receive(&target, &writer.1[..], &mut report).unwrap();
     assert_eq!(to.metadata().unwrap().len(), 1 << 20);
 }
 
 #[test]
-fn a_stream_that_is_cut_or_bad_changes_nothing() {
-    let place = tempfile::tempdir().unwrap();
-    let path = |name: &str| place.path().join(name);
-    let (whole, _) = sent(&[&source(place.path())]);
+fn truncated_or_invalid_stream_changes_nothing() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp_dir.path().join(name);
+    let (whole, _) = sent(&[&source(temp_dir.path())]);
     let target = Target { path: path("new"), into_folder: false, confined: true };
     let fails = |stream: &[u8]| receive(&target, stream, &mut report().0).unwrap_err().to_string();
     for length in [0, 1, 100, whole.len() - 1] {
@@ -329,12 +329,12 @@ fn a_stream_that_is_cut_or_bad_changes_nothing() {
     let (mut failures, _) = report();
     receive(&target, &bytes[..], &mut failures).unwrap();
     assert_eq!((failures.failures(), listed(&path("new")).len()), (1, 0));
-    assert_eq!(fs::read_dir(place.path()).unwrap().count(), 2, "the source, and the last copy");
+    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 2, "the source, and the last copy");
 }
 
 #[test]
 fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
-    let place = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let begin = |name: &str, kind: FileKind| {
         Part::Begin(CopiedFile { name: name.into(), kind: kind.into(), mode: 0o755, ..Default::default() })
     };
@@ -346,11 +346,11 @@ fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
     stream.extend([begin("f", FileKind::File), end(), end(), Part::Done(CopyDone {})]);
     let mut bytes = Vec::new();
     stream.into_iter().for_each(|part| parts::add(part, &mut bytes));
-    let (mut failures, said) = report();
-    let target = Target { path: place.path().join("new"), into_folder: false, confined: true };
+    let (mut failures, messages) = report();
+    let target = Target { path: temp_dir.path().join("new"), into_folder: false, confined: true };
     receive(&target, &bytes[..], &mut failures).unwrap();
     assert_eq!(failures.failures(), 1);
-    assert!(said.lock().unwrap()[0].len() < 300 && place.path().join("new/f").is_file());
+    assert!(messages.lock().unwrap()[0].len() < 300 && temp_dir.path().join("new/f").is_file());
 }
 
 #[test]
@@ -368,7 +368,7 @@ fn a_stream_gets_zeros_for_holes() {
 }
 
 #[test]
-fn words_are_the_same_after_their_way_as_text() {
+fn arguments_survive_percent_encoding() {
     for word in [&b"plain-./~*"[..], b"", b"100% %41", b"caf\xe9\n\x1b\0", "ä".as_bytes()] {
         let text = to_text(word);
         assert!(text.is_ascii());

@@ -18,7 +18,7 @@ async fn standard_streams_can_be_opened_by_name() {
 }
 
 #[tokio::test]
-async fn an_agent_whose_files_are_its_own_makes_no_job_root() {
+async fn jobs_keep_their_dedicated_user_under_a_restrictive_agent_umask() {
     let bench = Bench::started_after("umask 077", &[]);
     if contained().is_none() {
         return;
@@ -32,7 +32,7 @@ async fn an_agent_whose_files_are_its_own_makes_no_job_root() {
 }
 
 #[tokio::test]
-async fn cores_are_written_on_request_where_the_working_folder_gets_them() {
+async fn job_may_enable_core_dumps_only_if_they_go_to_its_working_directory() {
     let Some(bench) = contained() else { return };
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap();
     let stay = !pattern.starts_with(['/', '|']);
@@ -42,7 +42,7 @@ async fn cores_are_written_on_request_where_the_working_folder_gets_them() {
 }
 
 #[tokio::test]
-async fn a_job_is_in_the_groups_that_it_was_given_and_in_no_other() {
+async fn job_has_exactly_its_configured_groups() {
     let worker = |name: &str, group: &str| WorkerConfig {
         pool: "ci".into(),
         name: name.into(),
@@ -70,7 +70,7 @@ async fn a_job_is_in_the_groups_that_it_was_given_and_in_no_other() {
 }
 
 #[tokio::test]
-async fn the_operator_says_how_many_processes_a_job_may_have() {
+async fn applies_the_configured_process_limit() {
     let config = AgentConfig { job_processes: Some(777), ..AgentConfig::default() };
     let bench = Bench::giving(&config, &[]);
     if bench.roots.uid().is_none() {
@@ -80,41 +80,41 @@ async fn the_operator_says_how_many_processes_a_job_may_have() {
 }
 
 #[tokio::test]
-async fn a_daemon_that_answers_for_the_hosts_users_is_out_of_sight() {
+async fn hides_the_nscd_socket_from_jobs() {
     let Some(bench) = contained() else { return };
-    let folder = Path::new("/run/nscd");
-    if folder.exists() || fs::create_dir(folder).is_err() {
+    let directory = Path::new("/run/nscd");
+    if directory.exists() || fs::create_dir(directory).is_err() {
         return skip("this host has such a daemon, or is not ours to change");
     }
-    fs::write(folder.join("socket"), "").unwrap();
+    fs::write(directory.join("socket"), "").unwrap();
     let printed = job_output(&bench, 7, "ls -A /run/nscd; id -un").await;
-    fs::remove_dir_all(folder).unwrap();
+    fs::remove_dir_all(directory).unwrap();
     assert_eq!(printed, format!("remuda-{}\n", bench.roots.uid().unwrap()));
 }
 
 /// Starts from a state directory left by release 23df20b, in which the worker's uid is too large for tar archives and a
 /// job's directories remain.
 #[tokio::test]
-async fn a_worker_of_an_older_release_gets_a_better_number_once_it_is_clean() {
+async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
     if with_dedicated_user().is_none() {
         return;
     }
     const OLD: u32 = 0x7000_0000 + (77 << 16) + 1;
     for without in [&[][..], &["namespaces"]] {
-        let place = tempfile::tempdir().unwrap();
-        fs::set_permissions(place.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let bench = Bench::upgraded(place.path(), without, |state| {
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(temp_dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let bench = Bench::upgraded(temp_dir.path(), without, |state| {
             let instance = "0123456789abcdef0123456789abcdef";
             fs::write(state.join("host.json"), format!(r#"{{"instance":"{instance}","groups":null}}"#)).unwrap();
             let users =
                 format!(r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#, OLD - 1);
             fs::write(state.join("users.json"), users).unwrap();
-            for folder in ["leases/5/work/deep", "leases/5/home", "tmp/5/deep", "kept", "aside"] {
-                let folder = state.join("workers/ci.w-1").join(folder);
-                fs::create_dir_all(&folder).unwrap();
-                fs::write(folder.join("left"), "left").unwrap();
-                chown(&folder, Some(OLD), Some(OLD)).unwrap();
-                chown(folder.join("left"), Some(OLD), Some(OLD)).unwrap();
+            for directory in ["leases/5/work/deep", "leases/5/home", "tmp/5/deep", "kept", "aside"] {
+                let directory = state.join("workers/ci.w-1").join(directory);
+                fs::create_dir_all(&directory).unwrap();
+                fs::write(directory.join("left"), "left").unwrap();
+                chown(&directory, Some(OLD), Some(OLD)).unwrap();
+                chown(directory.join("left"), Some(OLD), Some(OLD)).unwrap();
             }
             fs::remove_file(state.join("workers/ci.w-1/kept/left")).unwrap();
         });

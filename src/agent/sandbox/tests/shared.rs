@@ -21,14 +21,14 @@ async fn start(lease: &LeasePaths, id: &str, script: &str) -> LeasePaths {
 }
 
 #[tokio::test]
-async fn a_command_in_namespaces_of_another_ends_with_its_own_supervisor() {
+async fn joined_command_dies_with_its_own_supervisor() {
     let Some(bench) = contained() else { return };
     let lease = bench.start(7, "exec sleep 1000").await;
     let sleepers = || marked(&lease).iter().filter(|process| process.name == b"sleep").count();
     until("the first", || sleepers() == 1).await;
-    let further = start(&lease, "further", "exec sleep 1000").await;
+    let additional = start(&lease, "further", "exec sleep 1000").await;
     until("both", || sleepers() == 2).await;
-    let record = supervisor::supervisor_record(&further).unwrap().unwrap();
+    let record = supervisor::supervisor_record(&additional).unwrap().unwrap();
     process::signal(record.supervisor, Signal::KILL, true).unwrap();
     until("the end of one", || sleepers() == 1).await;
     assert!(
@@ -43,12 +43,12 @@ fn running(lease: &LeasePaths, name: &[u8]) -> usize {
 }
 
 #[tokio::test]
-async fn others_go_on_when_the_supervisor_of_the_first_command_is_killed() {
+async fn other_commands_survive_when_the_first_supervisor_is_killed() {
     let Some(bench) = contained() else { return };
     // One of the two processes is outside the job's process group, so signals to the job miss it.
     let lease = bench.start(7, "setsid sleep 1000 & exec sleep 1000").await;
     until("the first", || running(&lease, b"sleep") == 2).await;
-    let further = start(&lease, "further", "exec tail -f /dev/null").await;
+    let additional = start(&lease, "further", "exec tail -f /dev/null").await;
     until("both", || running(&lease, b"tail") == 1).await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     process::signal(record.supervisor, Signal::KILL, true).unwrap();
@@ -56,9 +56,9 @@ async fn others_go_on_when_the_supervisor_of_the_first_command_is_killed() {
     assert!(matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Lost { .. }));
     let later = start(&lease, "later", "cat /proc/[0-9]*/comm | grep -cx tail").await;
     assert_eq!((ended(&later).await.code, output(&later).as_str()), (0, "1\n"), "it sees the other");
-    assert!(matches!(supervisor::execution_state(&further).unwrap(), ExecutionState::Running { .. }));
-    assert!(supervisor::signal(&further, 15).unwrap());
-    assert_eq!(ended(&further).await.signal, 15);
+    assert!(matches!(supervisor::execution_state(&additional).unwrap(), ExecutionState::Running { .. }));
+    assert!(supervisor::signal(&additional, 15).unwrap());
+    assert_eq!(ended(&additional).await.signal, 15);
     until("the end of the namespaces", || marked(&lease).is_empty()).await;
 }
 
@@ -68,47 +68,47 @@ async fn the_output_of_the_first_command_can_be_removed_while_others_run() {
     let lease = bench.roots.lease(7);
     let first = start(&lease, "first", "echo out; while [ ! -e go ]; do sleep 0.01; done").await;
     until("its output", || output(&first) == "out\n").await;
-    let further = start(&lease, "further", "exec tail -f /dev/null").await;
+    let additional = start(&lease, "further", "exec tail -f /dev/null").await;
     until("both", || running(&lease, b"tail") == 1).await;
     assert!(!supervisor::remove_output(&first).unwrap(), "it may go on writing");
     fs::write(lease.work().join("go"), "").unwrap();
     assert_eq!(ended(&first).await.code, 0);
     until("its removal", || supervisor::remove_output(&first).unwrap()).await;
     assert_eq!(output(&first), "");
-    assert!(matches!(supervisor::execution_state(&further).unwrap(), ExecutionState::Running { .. }));
+    assert!(matches!(supervisor::execution_state(&additional).unwrap(), ExecutionState::Running { .. }));
     let later = start(&lease, "later", "cat /proc/[0-9]*/comm | grep -cx tail").await;
     assert_eq!((ended(&later).await.code, output(&later).as_str()), (0, "1\n"), "it sees the other");
 }
 
 #[tokio::test]
-async fn a_command_that_is_said_to_be_killed_does_not_go_on() {
+async fn command_reported_as_killed_is_really_dead() {
     let Some(bench) = contained() else { return };
     let lease = bench.start(7, "exec tail -f /dev/null").await;
     until("the first", || running(&lease, b"tail") == 1).await;
-    let further = start(&lease, "further", "exec sleep 1000").await;
-    let parent = || supervisor::supervisor_record(&further).unwrap().and_then(|record| record.main.and(record.init));
+    let additional = start(&lease, "further", "exec sleep 1000").await;
+    let parent = || supervisor::supervisor_record(&additional).unwrap().and_then(|record| record.main.and(record.init));
     until("both", || running(&lease, b"sleep") == 1 && parent().is_some()).await;
     // This init is not pid 1 of its namespaces, so the kernel does not kill its children for us.
     process::signal(parent().unwrap(), Signal::KILL, true).unwrap();
-    assert_eq!(ended(&further).await.signal, 9);
+    assert_eq!(ended(&additional).await.signal, 9);
     until("its end", || running(&lease, b"sleep") == 0).await;
     assert!(matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Running { .. }));
 }
 
 /// Simulates an agent upgrade during the lease: records written by release 23df20b have no short paths.
 #[tokio::test]
-async fn folders_are_found_under_a_lease_that_an_older_release_began() {
+async fn finds_job_directories_in_a_lease_started_by_an_older_release() {
     let Some(bench) = contained() else { return };
     let lease = bench.start(7, "true").await;
     until("its supervisor's end", || lease.folder().join("over").exists()).await;
     let spec = lease.folder().join("spec.json");
-    let mut noted: serde_json::Value = serde_json::from_slice(&fs::read(&spec).unwrap()).unwrap();
-    let view = noted["containment"]["view"].as_object_mut().unwrap();
+    let mut stored: serde_json::Value = serde_json::from_slice(&fs::read(&spec).unwrap()).unwrap();
+    let view = stored["containment"]["view"].as_object_mut().unwrap();
     assert!(view.remove("short_paths").is_some());
     view.insert("home".to_owned(), serde_json::json!(lease.home()));
-    fs::write(&spec, noted.to_string()).unwrap();
+    fs::write(&spec, stored.to_string()).unwrap();
     let script = r#"echo x | tee "$HOME/x" "$TMPDIR/x" "$XDG_RUNTIME_DIR/x" 2>&1"#;
-    let further = start(&lease, "further", script).await;
-    let exit = ended(&further).await;
-    assert_eq!((exit.code, output(&further).as_str()), (0, "x\n"), "{exit:?}");
+    let additional = start(&lease, "further", script).await;
+    let exit = ended(&additional).await;
+    assert_eq!((exit.code, output(&additional).as_str()), (0, "x\n"), "{exit:?}");
 }

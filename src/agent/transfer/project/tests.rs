@@ -38,13 +38,13 @@ impl Pair {
         self.0.path().join(name)
     }
 
-    fn git(&self, side: &str, words: &[&str]) -> Vec<u8> {
+    fn git(&self, side: &str, arguments: &[&str]) -> Vec<u8> {
         let mut git = Command::new("git");
         git.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("GIT_CONFIG_NOSYSTEM", "1");
         git.env("GIT_DIR", self.path("git")).env("GIT_WORK_TREE", self.path(side)).current_dir(self.path(side));
-        let said = git.args(words).output().unwrap();
-        assert!(said.status.success(), "{said:?}");
-        said.stdout
+        let output = git.args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
     }
 
     /// Lists the files that git sees on one side.
@@ -122,7 +122,7 @@ fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> 
 }
 
 #[test]
-fn the_worker_has_what_git_sees_here() {
+fn worker_matches_the_client_after_random_edits() {
     for seed in 0..60 {
         let (pair, mut random) = (Pair::new(), rand::rngs::StdRng::seed_from_u64(seed));
         fs::write(pair.path("outside/a"), "not the project's").unwrap();
@@ -141,7 +141,7 @@ fn the_worker_has_what_git_sees_here() {
 }
 
 #[test]
-fn what_git_ignores_stays_on_the_worker_and_unchanged_files_keep_their_time() {
+fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
     let pair = Pair::new();
     for (path, text) in [("here/.gitignore", "*.o\n/target/\n"), ("here/a.c", "a"), ("here/b.c", "b")] {
         fs::write(pair.path(path), text).unwrap();
@@ -161,7 +161,7 @@ fn what_git_ignores_stays_on_the_worker_and_unchanged_files_keep_their_time() {
 }
 
 #[test]
-fn a_change_that_keeps_size_and_time_is_undone_even_where_the_job_rewrites_the_list() {
+fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
     for rewrites_list in [false, true] {
         let pair = Pair::new();
         let file = pair.path("there/check.sh");
@@ -192,31 +192,31 @@ fn one_lease_has_one_project() {
 
 /// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
 /// Returns the reported lines, or the error.
-fn fetched(pair: &Pair, asked: &str, comes: &[(&str, &str)]) -> Result<Vec<String>, String> {
+fn fetched(pair: &Pair, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
     let mut to = Writer::new(&mut stream).unwrap();
-    for (path, text) in comes {
+    for (path, text) in incoming {
         let (mode, data) = text.strip_prefix("-> ").map_or((0o106_755, *text), |target| (0o120_000, target));
         to.add(Part::File(ProjectFile { path: (*path).into(), mode, hash: Vec::new() })).unwrap();
         to.add(Part::Data(data.into())).and_then(|()| to.add(Part::End(ProjectFileEnd::default()))).unwrap();
     }
-    to.say(Part::Done(ProjectDone::default())).unwrap();
+    to.send_now(Part::Done(ProjectDone::default())).unwrap();
     drop(to);
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let said = Arc::clone(&lines);
+    let collected = Arc::clone(&lines);
     let wanted =
-        Wanted { top: pair.path("here"), paths: vec![asked.into()], since: SystemTime::now(), suffix: ".job".into() };
-    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+        Wanted { top: pair.path("here"), paths: vec![requested.into()], since: SystemTime::now(), suffix: ".job".into() };
+    let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     fetch(&wanted, &stream[..], &mut report).map_err(|error| error.to_string())?;
     Ok(lines.lock().unwrap().clone())
 }
 
 #[test]
-fn results_are_written_through_no_link_and_into_no_repository() {
+fn results_are_never_written_through_symlinks_or_into_git() {
     let pair = Pair::new();
     let outside = format!("-> {}", pair.path("outside").display());
     symlink(pair.path("outside"), pair.path("here/mine")).unwrap();
-    for (comes, says) in [
+    for (incoming, expected) in [
         (&[("out/x", &outside[..])][..], "out/x: is a link to /"),
         (&[("out/y", "-> ../../outside")], "out/y: is a link to ../../outside, outside the project"),
         (&[("out/z", "-> up/../..")], "out/z: is a link to up/../.., outside the project"),
@@ -226,8 +226,8 @@ fn results_are_written_through_no_link_and_into_no_repository() {
         (&[(".git/config", "x")], ".git/config: nothing is fetched into .git"),
         (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: nothing is fetched into .git"),
     ] {
-        let lines = fetched(&pair, "", comes).unwrap();
-        assert!(lines.len() == 1 && lines[0].starts_with(says), "{comes:?}: {lines:?}");
+        let lines = fetched(&pair, "", incoming).unwrap();
+        assert!(lines.len() == 1 && lines[0].starts_with(expected), "{incoming:?}: {lines:?}");
     }
     assert_eq!(fs::read_dir(pair.path("outside")).unwrap().count(), 0);
     assert_eq!(pair.seen("here"), [&b"mine"[..], b"out/up"]);
@@ -257,8 +257,8 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
     }
     let place = ProjectLocation { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let said = Arc::clone(&lines);
-    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+    let collected = Arc::clone(&lines);
+    let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     let mut stream = Vec::new();
     send_results(&place, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
 
