@@ -40,11 +40,13 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
             theirs.extend(supervisor::folders(&other.lease(epoch)));
         }
         for directory in &directories {
-            if let Some(shared) = theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
+            if let Some(shared) =
+                theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
             {
                 // Put the path last, because long evidence is truncated at the end.
                 let (other, directory) = (other.worker(), directory.display());
-                let message = format!("shared with {other}, use {{worker}} in its path: {directory} ({})", shared.display());
+                let message =
+                    format!("shared with {other}, use {{worker}} in its path: {directory} ({})", shared.display());
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
         }

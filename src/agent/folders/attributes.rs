@@ -84,7 +84,12 @@ pub(crate) fn look(directory: &Path) -> io::Result<Option<FolderAttributes>> {
 
 /// Restores a directory's recorded metadata without touching its contents. Creates an empty directory if it is missing
 /// or was replaced.
-pub(crate) fn restore(directory: &Path, recorded: &FolderAttributes, openat2: bool, evidence: &mut Evidence) -> io::Result<()> {
+pub(crate) fn restore(
+    directory: &Path,
+    recorded: &FolderAttributes,
+    openat2: bool,
+    evidence: &mut Evidence,
+) -> io::Result<()> {
     let shown = || directory.as_os_str().as_bytes().escape_ascii().to_string();
     let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return Ok(()) };
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", parent.display()));
@@ -110,7 +115,8 @@ pub(crate) fn restore(directory: &Path, recorded: &FolderAttributes, openat2: bo
     }
     let reopened = open::reopen(handle.as_fd(), OFlags::DIRECTORY);
     let flags = |file| rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
-    let is_accessible = before.mode & 0o700 == 0o700 && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(WRITE_PROTECTION_FLAGS));
+    let is_accessible = before.mode & 0o700 == 0o700
+        && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(WRITE_PROTECTION_FLAGS));
     if is_accessible && before.is_still(recorded) {
         return Ok(());
     }

@@ -146,7 +146,9 @@ pub(crate) fn take(
     failpoint::hit("agent.cache.after_taken");
     let record = Record { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
     record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
-    for path in CACHED_HOME_DIRECTORIES.map(Path::new).into_iter().filter(|path| leased_cache.join(part_name(path)).exists()) {
+    for path in
+        CACHED_HOME_DIRECTORIES.map(Path::new).into_iter().filter(|path| leased_cache.join(part_name(path)).exists())
+    {
         fs::create_dir_all(lease.home().join(path.parent().unwrap_or(path)))?;
         for parent in path.ancestors().skip(1) {
             sandbox::hand_over(&lease.home().join(parent), uid)?;

@@ -58,7 +58,9 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
         };
         match previous {
             Some(previous) if previous == *directory => Ok(previous),
-            Some(previous) if resolve_links(directory, is_job_user)? != previous => Err(link_changed_error(directory, &previous)),
+            Some(previous) if resolve_links(directory, is_job_user)? != previous => {
+                Err(link_changed_error(directory, &previous))
+            }
             Some(previous) => Ok(previous),
             None => resolve_links(directory, is_job_user),
         }
@@ -113,7 +115,8 @@ fn path(roots: &Roots) -> PathBuf {
 /// come last, because long evidence is truncated at the end.
 fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
     let (directory, previous) = (directory.display(), previous.display());
-    let message = format!("link changed during the job, put it back or resume the worker: {directory} led to {previous}");
+    let message =
+        format!("link changed during the job, put it back or resume the worker: {directory} led to {previous}");
     io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 

@@ -36,7 +36,9 @@ impl SystemDirectories {
     /// Returns the system directory that `directory` overlaps in a way that pools may not, if any. The path must not
     /// contain symlinks.
     pub(super) fn conflict(&self, directory: &Path) -> io::Result<Option<&Path>> {
-        let find_conflict = |directory: &Path| conflict(directory, self.0.iter().map(|(listed, protection)| (listed.as_path(), *protection)));
+        let find_conflict = |directory: &Path| {
+            conflict(directory, self.0.iter().map(|(listed, protection)| (listed.as_path(), *protection)))
+        };
         match find_conflict(directory) {
             Some(listed) => Ok(Some(listed)),
             None => {
@@ -65,7 +67,8 @@ mod tests {
     fn recognizes_system_directories_behind_symlinks() {
         let temp_dir = tempfile::tempdir().unwrap();
         let root = &fs::canonicalize(temp_dir.path()).unwrap();
-        for directory in ["usr/bin", "usr/lib", "etc/ssh", "data/home/ci", "data/remuda", "srv/ci", "var/lib/dpkg", "run"]
+        for directory in
+            ["usr/bin", "usr/lib", "etc/ssh", "data/home/ci", "data/remuda", "srv/ci", "var/lib/dpkg", "run"]
         {
             fs::create_dir_all(root.join(directory)).unwrap();
         }

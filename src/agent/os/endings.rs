@@ -23,7 +23,11 @@ pub(crate) fn wait(ids: &[Id], timeout: Duration) -> io::Result<bool> {
 }
 
 /// Like [`wait`], but gets each pidfd from `open`.
-fn wait_with_opener(open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>, ids: &[Id], timeout: Duration) -> io::Result<bool> {
+fn wait_with_opener(
+    open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>,
+    ids: &[Id],
+    timeout: Duration,
+) -> io::Result<bool> {
     let deadline = Instant::now() + timeout;
     let remaining = || deadline.saturating_duration_since(Instant::now());
     for id in ids {

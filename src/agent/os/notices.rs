@@ -118,7 +118,8 @@ impl Queue {
                 Ok(event) => {
                     let (watches, name) = (self.watches.lock(), event.file_name());
                     let subscriber = watches.get(&event.wd()).into_iter().flatten();
-                    let interested = subscriber.filter(|subscriber| name.is_none_or(|name| (subscriber.name_filter)(name.to_bytes())));
+                    let interested = subscriber
+                        .filter(|subscriber| name.is_none_or(|name| (subscriber.name_filter)(name.to_bytes())));
                     interested.for_each(|subscriber| subscriber.notify.notify_one());
                 }
                 Err(Errno::INTR) => {}
@@ -141,7 +142,8 @@ mod tests {
     async fn watches_wake_only_for_matching_changes_in_their_directory() {
         let [directory, other] = [(), ()].map(|()| tempfile::tempdir().unwrap());
         let [first, second] = [(), ()].map(|()| watch(directory.path(), |_| true).unwrap());
-        let [elsewhere, filtered] = [other.path(), directory.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
+        let [elsewhere, filtered] =
+            [other.path(), directory.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
         let is_woken = async |watch: &Watch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
         let (moment, long) = (Duration::from_millis(20), Duration::from_secs(30));
         std::fs::write(directory.path().join("file"), "x").unwrap();

@@ -245,7 +245,9 @@ pub fn is_unused_user(uid: u32) -> bool {
 /// Returns how a process uses a path below one of `roots`: as its `cwd`, `root` or `exe`, or as an `fd` open for
 /// writing. Fails if its descriptors may not be read.
 pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
-    if let Some(what) = ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), roots)) {
+    if let Some(what) =
+        ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), roots))
+    {
         return Ok(Some(what));
     }
     let open = match fs::read_dir(format!("/proc/{pid}/fd")) {

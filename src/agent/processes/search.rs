@@ -374,9 +374,9 @@ impl<'a> Search<'a> {
         let trusted_users = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
         for process in self.all.clone() {
             let pid = process.id.pid;
-            if trusted_users
-                .is_some_and(|trusted_users| process::effective_user(pid).is_some_and(|user| !trusted_users.contains(&user)))
-            {
+            if trusted_users.is_some_and(|trusted_users| {
+                process::effective_user(pid).is_some_and(|user| !trusted_users.contains(&user))
+            }) {
                 continue;
             }
             match process::Environment::of(pid) {
@@ -430,7 +430,8 @@ impl<'a> Search<'a> {
         for record in records {
             let lease = self.scope.roots.lease(record.epoch);
             let directories: [PathBuf; 3] = [lease.work(), lease.home(), lease.tmp()];
-            let is_bystander = |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
+            let is_bystander =
+                |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
             let older = self.older.iter().filter(|_| bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
             for process in self.all.clone() {
@@ -441,7 +442,9 @@ impl<'a> Search<'a> {
                     continue;
                 }
                 if !younger {
-                    if !self.own_ancestors.contains(&process.id.pid) && process::has_cwd_below(process.id.pid, &directories) {
+                    if !self.own_ancestors.contains(&process.id.pid)
+                        && process::has_cwd_below(process.id.pid, &directories)
+                    {
                         self.found.bystanders.push(process);
                     }
                     continue;

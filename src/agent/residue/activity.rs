@@ -170,7 +170,9 @@ impl Activity {
     /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
     fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
-        acts_only_on_request(name) || daemons::started_on_request(root, name, requested, before.at) || self.was_installed_during_job(root, name)
+        acts_only_on_request(name)
+            || daemons::started_on_request(root, name, requested, before.at)
+            || self.was_installed_during_job(root, name)
     }
 }
 
@@ -296,7 +298,8 @@ mod tests {
         let now = [("system.slice/new.service", Kind::Service, 5), ("system.slice/old.service", Kind::Service, 5)];
         let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
         let running = activity(&now, &[("system.slice/old.service", 5)]);
-        let installed = |activity: &Activity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
+        let installed =
+            |activity: &Activity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
         assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
         assert_eq!(running.possible_starters_in(host.path(), "docker/1"), [""; 0]);
         assert_eq!(installed(&Activity { before: None, ..running }), [false; 2]);

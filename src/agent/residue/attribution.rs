@@ -118,7 +118,7 @@ fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<Bu
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
-    open.map(|roots| Ok(BusyWorker { before: known(&roots)?, roots })).collect()
+    open.map(|roots| Ok(BusyWorker { before: baseline_of(&roots)?, roots })).collect()
 }
 
 /// Returns the items among these changes that a live process is using.
@@ -245,7 +245,11 @@ mod tests {
         let bench = Bench::plain(&["cgroup"]);
         let (service, container) = ("system.slice/new.service", "docker/1");
         let attribute_one = |subject: &str, thing: &str| {
-            attribute_one(&bench.roots, difference(subject, thing), Activity::during_update_for_test(service, container))
+            attribute_one(
+                &bench.roots,
+                difference(subject, thing),
+                Activity::during_update_for_test(service, container),
+            )
         };
         for (subject, thing) in
             [(snapshot::UNIT_FILES, "/etc/systemd/system/new.service 0"), (snapshot::UNITS, service)]
@@ -260,7 +264,11 @@ mod tests {
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = Bench::plain(&["cgroup"]);
         let left = || difference(snapshot::TEMPORARY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
-        assert_eq!(attribute_one(&bench.roots, left(), Activity::for_test(false)).residue, [left()], "nobody else was there");
+        assert_eq!(
+            attribute_one(&bench.roots, left(), Activity::for_test(false)).residue,
+            [left()],
+            "nobody else was there"
+        );
         let found = attribute_one(&bench.roots, left(), Activity::for_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.

@@ -179,9 +179,10 @@ impl Baseline {
             if is_covered {
                 let listed = before.folders.get(directory).unwrap_or(&none);
                 // A directory that contains an operator's mount cannot be removed.
-                let has_operator_mount =
-                    |name: &String| before.mounted.keys().any(|point| contains_mount_point(&Path::new(directory).join(name), point));
-                residue.add(directory, names.difference(listed).filter(|name| !leads(name)));
+                let has_operator_mount = |name: &String| {
+                    before.mounted.keys().any(|point| contains_mount_point(&Path::new(directory).join(name), point))
+                };
+                residue.add(directory, names.difference(listed).filter(|name| !has_operator_mount(name)));
             }
         }
         residue
@@ -379,7 +380,8 @@ fn names(directory: &Path) -> io::Result<BTreeSet<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
     };
-    let names = entries.take(limits::MAX_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
+    let names =
+        entries.take(limits::MAX_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
     names.collect()
 }
 

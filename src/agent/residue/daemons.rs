@@ -224,7 +224,10 @@ mod tests {
         if !fs::metadata(&directory).unwrap().created().is_ok_and(|created| created > long_ago) {
             return skip("the filesystem does not say when a folder was made");
         }
-        assert!(is_on_request("system.slice/docker.service", long_ago) && is_on_request("system.slice/containerd.service", long_ago));
+        assert!(
+            is_on_request("system.slice/docker.service", long_ago)
+                && is_on_request("system.slice/containerd.service", long_ago)
+        );
         assert!(!is_on_request("system.slice/app.service", long_ago), "that may have asked Docker");
         let later = SystemTime::now() + Duration::from_secs(60);
         assert!(!is_on_request("system.slice/docker.service", later), "it is started again with Docker itself");

@@ -63,7 +63,12 @@ pub(super) fn all(locations: &[FileLocation]) -> io::Result<Vec<ListedFile>> {
 }
 
 /// Adds the file at `path` to `found`, or the files in it up to `depth` levels down if it is a directory.
-pub(super) fn collect_files(path: &Path, depth: u32, name_filter: fn(&[u8]) -> bool, found: &mut Vec<ListedFile>) -> io::Result<()> {
+pub(super) fn collect_files(
+    path: &Path,
+    depth: u32,
+    name_filter: fn(&[u8]) -> bool,
+    found: &mut Vec<ListedFile>,
+) -> io::Result<()> {
     let unreadable = || ListedFile::new(path, "may not be read", 0);
     let status = match fs::symlink_metadata(path) {
         Ok(status) => status,

@@ -83,7 +83,7 @@ pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result
 }
 
 fn job_runs_as_root(roots: &Roots) -> bool {
-    roots.uid().is_none() && rustix::process::geteuid().job_runs_as_root()
+    roots.uid().is_none() && rustix::process::geteuid().is_root()
 }
 
 fn read_recorded(roots: &Roots) -> Option<Installed> {

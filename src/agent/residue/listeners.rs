@@ -76,7 +76,11 @@ fn unix(line: &str) -> Option<Listener> {
     let (kind, inode) = (fields.next()?, fields.nth(1)?.parse().ok()?);
     let name = fields.collect::<Vec<_>>().join(" ");
     let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM;
-    (is_waiting && !name.is_empty()).then(|| Listener { shown: format!("unix {}", name.escape_debug()), uid: None, inode })
+    (is_waiting && !name.is_empty()).then(|| Listener {
+        shown: format!("unix {}", name.escape_debug()),
+        uid: None,
+        inode,
+    })
 }
 
 /// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.

@@ -176,7 +176,7 @@ impl HostSnapshot {
                     [(MEMORY, &shared_folders::MEMORY[..]), (TEMPORARY, &shared_folders::TEMPORARY[..])]
                 {
                     let found = shared_folders::of(user, shared)?;
-                    snapshot.add(subject, found.into_iter().filter(|thing| !leads(thing)));
+                    snapshot.add(subject, found.into_iter().filter(|thing| !is_pool_directory(thing)));
                 }
                 snapshot.add(USERS, shared_folders::users(own)?);
             }
@@ -193,7 +193,10 @@ impl HostSnapshot {
             let listed =
                 [(TIMERS, timers::tables()?), (SCHEDULES, timers::schedules()?), (UNIT_FILES, unit_files::all()?)];
             for (subject, files) in listed {
-                snapshot.add(subject, files.into_iter().filter(|file| is_writable_by_job(file.owner)).map(|file| file.shown));
+                snapshot.add(
+                    subject,
+                    files.into_iter().filter(|file| is_writable_by_job(file.owner)).map(|file| file.shown),
+                );
             }
         }
         if wanted.everything {
@@ -298,7 +301,9 @@ impl HostSnapshot {
             }
         }
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
-            found.extend(now.beyond(then, wanted.growth).into_iter().map(|description| Difference::new(DISK, description)));
+            found.extend(
+                now.beyond(then, wanted.growth).into_iter().map(|description| Difference::new(DISK, description)),
+            );
         }
         found.retain(|difference| {
             let description = format!("{} {}", difference.subject, difference.thing);

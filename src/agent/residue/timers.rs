@@ -66,7 +66,8 @@ fn is_pending(name: &[u8]) -> bool {
 /// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
 /// also covers anacron's timestamps, which baselines from release 0.1.0 include.
 pub(super) fn expires_by_itself(shown: &str) -> bool {
-    ["/run/", "/var/spool/anacron/"].iter().any(|location| shown.starts_with(location)) || has_fired(shown, SystemTime::now())
+    ["/run/", "/var/spool/anacron/"].iter().any(|location| shown.starts_with(location))
+        || has_fired(shown, SystemTime::now())
 }
 
 fn has_fired(shown: &str, now: SystemTime) -> bool {
@@ -78,7 +79,11 @@ fn has_fired(shown: &str, now: SystemTime) -> bool {
         return false;
     }
     let is_running = name.starts_with('=') || directory.ends_with("atspool") || directory.ends_with("spool/at/spool");
-    let time = name.len().checked_sub(AT_JOB_TIME_DIGITS).filter(|_| name.len() == AT_JOB_NAME_LENGTH).and_then(|start| name.get(start..));
+    let time = name
+        .len()
+        .checked_sub(AT_JOB_TIME_DIGITS)
+        .filter(|_| name.len() == AT_JOB_NAME_LENGTH)
+        .and_then(|start| name.get(start..));
     let minutes = time.and_then(|time| u64::from_str_radix(time, 16).ok());
     let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     is_running || minutes.is_some_and(|minutes| minutes * 60 <= since_1970)
@@ -129,6 +134,8 @@ mod tests {
         {
             assert!(!has_fired(other, time(due)), "{other}");
         }
-        assert!(expires_by_itself("/run/systemd/transient/run-u7.timer x") && !expires_by_itself("/etc/cron.daily/x x"));
+        assert!(
+            expires_by_itself("/run/systemd/transient/run-u7.timer x") && !expires_by_itself("/etc/cron.daily/x x")
+        );
     }
 }

@@ -90,8 +90,10 @@ pub(super) fn is_installed_since(root: &Path, service: &str, since: SystemTime) 
     // The unit file for `x@1.service` is the template `x@.service`.
     let template = service.split_once('@').map(|(name, _)| format!("{name}@.service"));
     let names = [Some(service.to_owned()), template];
-    let files = |directory: &str| names.iter().flatten().map(|name| root.join(directory).join(name)).collect::<Vec<_>>();
-    let changed = PERSISTENT_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).find_map(|file| changed_at(&file));
+    let files =
+        |directory: &str| names.iter().flatten().map(|name| root.join(directory).join(name)).collect::<Vec<_>>();
+    let changed =
+        PERSISTENT_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).find_map(|file| changed_at(&file));
     match changed {
         Some(changed) => changed >= since,
         None => !GENERATED_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).any(|file| file.is_file()),

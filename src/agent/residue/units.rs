@@ -144,7 +144,8 @@ impl UnitPaths {
     }
 
     fn is_transient(&self, name: &str) -> bool {
-        let directories = TRANSIENT_UNIT_DIRECTORIES.iter().map(|directory| directory.replace("{uid}", &self.uid.to_string()));
+        let directories =
+            TRANSIENT_UNIT_DIRECTORIES.iter().map(|directory| directory.replace("{uid}", &self.uid.to_string()));
         directories.map(|directory| self.run.join(directory).join(name)).any(|file| file.is_file())
     }
 

@@ -65,7 +65,8 @@ impl Builder {
     /// these settings yet.
     pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
-        let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
+        let control =
+            Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
         let folder = store::unfinished(&store::folder(&host)?, &store::key(settings));
         store::discard(&folder, &self.roots)?;
         store::begin(&folder)?;
@@ -101,7 +102,8 @@ impl Builder {
         source::check_base(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
         if !settings.prepare.is_empty() {
-            let (started_at, current) = (Instant::now(), Current { settings: without_start, template: template.clone() });
+            let (started_at, current) =
+                (Instant::now(), Current { settings: without_start, template: template.clone() });
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;

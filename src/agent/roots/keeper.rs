@@ -96,7 +96,8 @@ impl Templates {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let (host, deletion_trigger, tasks, stop) = (Arc::clone(host), Arc::clone(deletion_trigger), tasks.clone(), stop.clone());
+        let (host, deletion_trigger, tasks, stop) =
+            (Arc::clone(host), Arc::clone(deletion_trigger), tasks.clone(), stop.clone());
         Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
@@ -121,8 +122,11 @@ impl Templates {
             (status.is_building, status.failure) = (true, None);
         });
         let (refresh_requested, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
-        known.keeper =
-            settings.map(|it| Keeper { settings: it.clone(), refresh_requested: Arc::clone(&refresh_requested), cancel: cancel.clone() });
+        known.keeper = settings.map(|it| Keeper {
+            settings: it.clone(),
+            refresh_requested: Arc::clone(&refresh_requested),
+            cancel: cancel.clone(),
+        });
         let (this, pool, settings) = (Arc::clone(self), pool.to_owned(), settings.cloned());
         let (task_lock, status) = (Arc::clone(&known.task_lock), known.status.clone());
         self.tasks.spawn(async move {
@@ -131,7 +135,12 @@ impl Templates {
                 while !cancel.is_cancelled() {
                     this.refresh(&pool, &settings, &status, &cancel).await;
                     this.release_unused(None).await;
-                    let _ = cancel.run_until_cancelled(tokio::time::timeout(limits::REFRESH_INTERVAL, refresh_requested.notified())).await;
+                    let _ = cancel
+                        .run_until_cancelled(tokio::time::timeout(
+                            limits::REFRESH_INTERVAL,
+                            refresh_requested.notified(),
+                        ))
+                        .await;
                 }
             } else {
                 this.release_unused(Some(&pool)).await;
@@ -165,7 +174,9 @@ impl Templates {
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
         if is_changed {
-            let _ = tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building)).await;
+            let _ =
+                tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building))
+                    .await;
         }
         let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
         let status = match control.token().run_until_cancelled(tokio::time::timeout(control.left(), settled)).await {
@@ -203,9 +214,12 @@ impl Templates {
             let status = pool.status.borrow();
             let description = status.description();
             if description.is_some() || status.failure.is_some() {
-                let is_old =
-                    |(reported, at): &(String, Instant)| Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE;
-                outdated.extend(pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()));
+                let is_old = |(reported, at): &(String, Instant)| {
+                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE
+                };
+                outdated.extend(
+                    pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()),
+                );
             }
         }
         outdated

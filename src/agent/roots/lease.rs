@@ -104,7 +104,12 @@ pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, directories
 
 /// Assigns a root to a lease, although the root may not be ready yet. Safe to retry after a failure or crash, until the
 /// lease's first command starts.
-pub(crate) fn give(lease: &LeasePaths, spec: RootSpec, directories: &[PathBuf], has_caches: bool) -> io::Result<RootPlace> {
+pub(crate) fn give(
+    lease: &LeasePaths,
+    spec: RootSpec,
+    directories: &[PathBuf],
+    has_caches: bool,
+) -> io::Result<RootPlace> {
     let roots = lease.roots();
     let spec = RootSpec { further: supervisor::give_folders(roots, directories, Some(spec.ids))?, ..spec };
     let mut reusable = None;

@@ -94,8 +94,7 @@ pub(super) fn reject_state_overlap(setting: &str, folder: &Path, host: &Host) ->
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
     if contains(folder, host.state()) || contains(host.state(), folder) {
-        let message =
-            format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
+        let message = format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
         return Err(io::Error::other(message));
     }
     Ok(())

@@ -87,7 +87,10 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     descriptors.extend(pipes.stdin.as_ref().map(AsFd::as_fd));
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::MAX_DESCRIPTORS))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)), "the ancillary buffer must fit all descriptors");
+    assert!(
+        ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)),
+        "the ancillary buffer must fit all descriptors"
+    );
     rustix::net::sendmsg(socket, &[IoSlice::new(b"spec")], &mut ancillary, SendFlags::NOSIGNAL)?;
     Ok(())
 }

@@ -42,8 +42,7 @@ impl JobDefaults {
     /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have.
     pub(crate) fn of(config: &AgentConfig) -> io::Result<Self> {
         let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
-        let groups =
-            |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
+        let groups = |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
         let workers = config.workers.iter().map(|worker| {
             let own = (worker.env.clone(), groups(&worker.groups)?);
             Ok((worker.name.clone(), own))
@@ -118,7 +117,9 @@ fn group_id(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));
     found.flatten().or_else(|| name.parse().ok()).ok_or_else(|| {
-        let message = format!("there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID");
+        let message = format!(
+            "there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID"
+        );
         io::Error::new(io::ErrorKind::NotFound, message)
     })
 }

@@ -150,7 +150,8 @@ async fn job_user_has_a_name_without_changing_the_hosts_passwd() {
     let tables = || ["/etc/passwd", "/etc/group"].map(|table| fs::read(table).unwrap());
     let before = tables();
     let uid = bench.roots.uid().unwrap();
-    let printed = job_output(&bench, 7, "id -un; id -gn; grep -c . /etc/passwd; echo x >> /etc/passwd || echo refused").await;
+    let printed =
+        job_output(&bench, 7, "id -un; id -gn; grep -c . /etc/passwd; echo x >> /etc/passwd || echo refused").await;
     let lines = before[0].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count();
     assert_eq!(printed, format!("remuda-{uid}\nremuda-{uid}\n{}\nrefused\n", lines + 1));
     assert_eq!(tables(), before);

@@ -49,7 +49,9 @@ pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, names
         let was_killed = output.status.signal() == Some(Signal::KILL.as_raw());
         match output.status.code() {
             Some(0) => Ok(()),
-            Some(code) if code == i32::from(TRANSIENT_EXIT_CODE) => Err(io::Error::new(io::ErrorKind::Interrupted, message)),
+            Some(code) if code == i32::from(TRANSIENT_EXIT_CODE) => {
+                Err(io::Error::new(io::ErrorKind::Interrupted, message))
+            }
             None if was_killed => Err(io::Error::new(io::ErrorKind::Interrupted, message)),
             Some(_) | None => Err(io::Error::other(message)),
         }
@@ -84,7 +86,9 @@ pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
         }
         Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), may_pass(&error)),
         Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), may_pass(&error)),
-        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => report_failure("the trial unexpectedly executed a path that should not exist", false),
+        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => {
+            report_failure("the trial unexpectedly executed a path that should not exist", false)
+        }
     }
 }
 

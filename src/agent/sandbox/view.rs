@@ -71,7 +71,8 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
         .map_err(|error| path_error("unshare", Path::new("/"), error))?;
     // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", flags).map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
+    rustix::mount::mount_change("/", flags)
+        .map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
 
     let mut shown = Vec::new();
     let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
@@ -91,7 +92,8 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     for (point, clone_tree) in &own {
         attach(clone_tree, point)?;
     }
-    let is_already_covered = |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
+    let is_already_covered =
+        |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
     if let Some(memory) = &memory {
         mount("tmpfs", memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
@@ -134,7 +136,10 @@ fn directories_to_hide(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf
         for part in ancestors {
             if fs::metadata(part).map_err(|error| path_error("way to", directory, error))?.mode() & 0o001 == 0 {
                 if part == Path::new("/") {
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "other users are not allowed to enter /"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::PermissionDenied,
+                        "other users are not allowed to enter /",
+                    ));
                 }
                 directories_to_hide.insert(part.to_path_buf());
                 break;
@@ -158,7 +163,8 @@ fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
         Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
         opened => opened,
     };
-    let opened = opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| path_error("open", directory, error))?;
+    let opened =
+        opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| path_error("open", directory, error))?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH

@@ -195,7 +195,9 @@ pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usi
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
-        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else { continue };
+        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else {
+            continue;
+        };
         let (offset, length) = (offset.max(*begin), file.metadata()?.len());
         let mut data =
             vec![0; usize::try_from((begin + length).saturating_sub(offset)).map_or(max, |left| left.min(max))];

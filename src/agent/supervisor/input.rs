@@ -18,7 +18,7 @@ use rustix::fs::{Mode, OFlags};
 use tokio::net::unix::pipe;
 
 use super::consumer::Consumer;
-use super::streams::{INPUT_END_MARKER, INPUT_STREAM, INPUT_READ_MARKER};
+use super::streams::{INPUT_END_MARKER, INPUT_READ_MARKER, INPUT_STREAM};
 use crate::os::record;
 
 mod limits {

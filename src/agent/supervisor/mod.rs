@@ -301,7 +301,8 @@ async fn start_contained(
             // The supervisor has exited or is about to.
             tokio::time::sleep(limits::MIN_POLL_INTERVAL).await;
         } else {
-            is_pipe_closed = tokio::time::timeout(limits::MAX_POLL_INTERVAL, wait_for_eof(&mut claim_pipe)).await.is_ok();
+            is_pipe_closed =
+                tokio::time::timeout(limits::MAX_POLL_INTERVAL, wait_for_eof(&mut claim_pipe)).await.is_ok();
         }
     }
 }

@@ -298,7 +298,10 @@ fn environment(
         ("REMUDA_EPOCH", lease.epoch().to_string()),
         ("REMUDA_JOB", job.job.clone()),
         ("REMUDA_FOLDER", text(&paths.work)?),
-        ("REMUDA_OUTCOME", if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&paths.work))? }),
+        (
+            "REMUDA_OUTCOME",
+            if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&paths.work))? },
+        ),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];
@@ -316,7 +319,8 @@ pub(crate) fn path_for_others(path: &str) -> String {
 }
 
 fn text(path: &Path) -> io::Result<String> {
-    let text = path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a directory path is not valid UTF-8"));
+    let text =
+        path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a directory path is not valid UTF-8"));
     text.map(str::to_owned)
 }
 

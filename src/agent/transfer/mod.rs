@@ -105,8 +105,7 @@ pub fn shown(path: &Path) -> String {
     if length <= limits::MAX_SHOWN_CHARS {
         return escape::line(&text).into_owned();
     }
-    let (first, last): (String, String) =
-        (text.chars().take(end).collect(), text.chars().skip(length - end).collect());
+    let (first, last): (String, String) = (text.chars().take(end).collect(), text.chars().skip(length - end).collect());
     escape::line(&format!("{first}..{last}")).into_owned()
 }
 

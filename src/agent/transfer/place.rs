@@ -25,7 +25,7 @@ use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::send::next_data;
-use super::{Report, Target, with_path, limits, shown, error_message};
+use super::{Report, Target, error_message, limits, shown, with_path};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
@@ -114,7 +114,9 @@ impl<'a> Placer<'a> {
             let to = match place {
                 Destination::Directory(directory) => directory.join(&name),
                 Destination::NewDirectory(directory) if into_folder || !found.is_dir() => {
-                    fs::create_dir(directory).or_else(ignore_already_exists).map_err(|error| with_path(directory, &error))?;
+                    fs::create_dir(directory)
+                        .or_else(ignore_already_exists)
+                        .map_err(|error| with_path(directory, &error))?;
                     directory.join(&name)
                 }
                 Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path.clone(),
@@ -171,11 +173,14 @@ impl<'a> Placer<'a> {
             old => old?,
         };
         if old.is_symlink() && !new.is_symlink() {
-            let real = behind_links(to)?.ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
+            let real = behind_links(to)?
+                .ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
             let real = resolve(&real)?;
             if !self.may_follow_link_to(&real) {
                 let real = shown(&real);
-                return Err(io::Error::other(format!("is a link to {real}, outside the destination; copy to that path directly to write there")));
+                return Err(io::Error::other(format!(
+                    "is a link to {real}, outside the destination; copy to that path directly to write there"
+                )));
             }
             return Ok(Some(Step::Put(from.to_owned(), real)));
         }

@@ -20,9 +20,9 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::parts::PartReader;
-use super::place::{StagedEntry, Destination, Placer};
+use super::place::{Destination, Placer, StagedEntry};
 use super::stage::Stage;
-use super::{Report, with_path, is_plain_name, path_error, path_from_bytes, error_message};
+use super::{Report, error_message, is_plain_name, path_error, path_from_bytes, with_path};
 
 /// The destination of a copy.
 #[derive(Debug, Clone)]
@@ -54,7 +54,8 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
         Destination::Path(path) | Destination::NewDirectory(path) => (parent(path), path.exists()),
     };
     let stage = Stage::make(directory, target_exists).map_err(|error| with_path(directory, &error))?;
-    let mut incoming = IncomingCopy { stage: &stage, staged: Vec::new(), open: Vec::new(), current_path: stage.0.clone(), report };
+    let mut incoming =
+        IncomingCopy { stage: &stage, staged: Vec::new(), open: Vec::new(), current_path: stage.0.clone(), report };
     while incoming.take(parts.next()?)? {}
     let staged = incoming.staged;
     Placer::new(target, report).place(&place, staged)
@@ -144,7 +145,9 @@ impl IncomingCopy<'_> {
     fn begin(&mut self, mut file: CopiedFile) -> io::Result<()> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
-            Some(open) if open.file.kind() != FileKind::Folder => return Err(invalid_stream("an entry is nested inside a file")),
+            Some(open) if open.file.kind() != FileKind::Folder => {
+                return Err(invalid_stream("an entry is nested inside a file"));
+            }
             Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a file name is not allowed")),
             Some(open) if !open.is_created => {
                 self.open.push(OpenEntry { file, content: None, is_created: false });
@@ -205,11 +208,17 @@ impl IncomingCopy<'_> {
             }
             found.push(name);
         }
-        if fs::symlink_metadata(&found)?.is_file() { Ok(found) } else { Err(invalid_stream("a hard link does not point to a regular file")) }
+        if fs::symlink_metadata(&found)?.is_file() {
+            Ok(found)
+        } else {
+            Err(invalid_stream("a hard link does not point to a regular file"))
+        }
     }
 
     fn end(&mut self, end: &CopiedEnd) -> io::Result<()> {
-        let Some(OpenEntry { file, content, is_created }) = self.open.pop() else { return Err(invalid_stream("an end marker has no matching file")) };
+        let Some(OpenEntry { file, content, is_created }) = self.open.pop() else {
+            return Err(invalid_stream("an end marker has no matching file"));
+        };
         if end.cut && is_created {
             fs::remove_file(&self.current_path)?;
         } else if is_created {

@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKi
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::{Report, limits, parts, stage, error_message};
+use super::{Report, error_message, limits, parts, stage};
 
 /// Returns the name that a copy of `path` gets in the destination directory. The name is empty if only the contents
 /// should be copied, as for `dir/.`.
@@ -181,7 +181,13 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn enter(&mut self, path: PathBuf, name: OsString, found: &Metadata, parent_length: usize) -> io::Result<Option<OpenDirectory>> {
+    fn enter(
+        &mut self,
+        path: PathBuf,
+        name: OsString,
+        found: &Metadata,
+        parent_length: usize,
+    ) -> io::Result<Option<OpenDirectory>> {
         match fs::read_dir(&path) {
             Ok(entries) => {
                 self.begin(name, FileKind::Folder, found, Vec::new())?;
@@ -217,8 +223,10 @@ impl<'a, W: Write> Sender<'a, W> {
             self.begin(name, FileKind::Pipe, found, Vec::new())?;
             return self.end(0);
         } else if !kind.is_file() {
-            self.report
-                .warn(path, if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" });
+            self.report.warn(
+                path,
+                if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" },
+            );
         } else if found.nlink() > 1 {
             let file = (found.dev(), found.ino());
             if let Some(first) = self.sent.get(&file).cloned() {

@@ -38,7 +38,8 @@ impl Stage {
         };
         match make(directory) {
             Err(error)
-                if target_exists && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
+                if target_exists
+                    && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
             {
                 make(&std::env::temp_dir()).map_err(|_| error)
             }

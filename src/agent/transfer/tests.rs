@@ -110,7 +110,9 @@ fn trailing_slash_or_several_sources_require_a_directory() {
     assert!(copied(&[&a, &b], &new, false).unwrap_err().contains("not a directory"));
     // With a pattern, the client cannot know in advance that several files will match.
     let target = Target { path: new.clone(), into_folder: false, confined: true };
-    assert!(receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("not a directory"));
+    assert!(
+        receive(&target, &sent(&[&a, &b]).0[..], &mut report().0).unwrap_err().to_string().contains("not a directory")
+    );
     for file in [&a, &b] {
         assert_eq!(copied(&[file], &directory, false), Ok(vec![]));
     }
@@ -249,7 +251,10 @@ fn reports_unreadable_files_and_copies_the_rest() {
     fs::write(path("source/good"), "").unwrap();
     std::os::unix::net::UnixListener::bind(path("source/socket")).unwrap();
     let (stream, messages) = sent(&[&path("none"), &path("source")]);
-    assert!(messages[0].starts_with("no file or folder ") && messages[1].ends_with("skipped because it is a socket"), "{messages:?}");
+    assert!(
+        messages[0].starts_with("no file or folder ") && messages[1].ends_with("skipped because it is a socket"),
+        "{messages:?}"
+    );
     let target = Target { path: path("new/"), into_folder: true, confined: true };
     let (mut report, _) = report();
     receive(&target, &stream[..], &mut report).unwrap();

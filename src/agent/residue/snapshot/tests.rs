@@ -24,7 +24,10 @@ fn existing_items_are_residue_only_for_a_dedicated_user() {
     // A subject that was not in the earlier snapshot is not reported.
     assert!(now.beyond(None, false, &wanted).is_empty());
     assert!(now.beyond(Some(&snapshot_with(TIMERS, &[])), false, &wanted).is_empty());
-    assert_eq!(lines(&snapshot_with(TIMERS, &[]).beyond(Some(&snapshot_with(TIMERS, &["x"])), false, &wanted)), ["x is gone"]);
+    assert_eq!(
+        lines(&snapshot_with(TIMERS, &[]).beyond(Some(&snapshot_with(TIMERS, &["x"])), false, &wanted)),
+        ["x is gone"]
+    );
 }
 
 #[test]
@@ -51,7 +54,8 @@ fn allowed_items_match_by_prefix() {
         let step = Step { kind: Kind::Baseline.into(), baseline: Some(rules), ..Step::default() };
         SnapshotScope::by(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
     };
-    let (before, mut now) = (snapshot_with(SOCKETS, &[]), snapshot_with(SOCKETS, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]));
+    let (before, mut now) =
+        (snapshot_with(SOCKETS, &[]), snapshot_with(SOCKETS, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]));
     let left = |now: &HostSnapshot, prefixes: &[&str]| now.beyond(Some(&before), false, &allowed(prefixes)).len();
     assert_eq!([left(&now, &[]), left(&now, &["sockets tcp 1.2.3.4:80"]), left(&now, &["sockets"])], [2, 1, 0]);
     let mut guarded = before.clone();

@@ -79,7 +79,10 @@ fn snapshot_includes_system_files_but_no_secrets_or_data() {
     let taken = "etc/app.conf etc/keys/key opt/app/conf opt/app/logs/today usr/bin/tool usr/lib/systemd/my.service \
         usr/local/etc/mine.conf var/lib/dpkg/status";
     assert_eq!(fake.files_containing("harmless"), taken);
-    assert_eq!((fake.files_containing("ELF").as_str(), fake.files_containing("^root:.:19000").as_str()), ("usr/bin/sudo", "etc/shadow"));
+    assert_eq!(
+        (fake.files_containing("ELF").as_str(), fake.files_containing("^root:.:19000").as_str()),
+        ("usr/bin/sudo", "etc/shadow")
+    );
     assert_eq!(fs::metadata(fake.host("usr/bin/tool")).unwrap().nlink(), 2, "a package's file takes no room");
 }
 

@@ -26,7 +26,7 @@ use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
 use super::layers::{overlay, place, tree};
-use super::{HOME, LOCK, Made, SEPARATE_OUTCOME_FILE, RootSpec, ErrorContext as _, WORK, ids};
+use super::{ErrorContext as _, HOME, LOCK, Made, RootSpec, SEPARATE_OUTCOME_FILE, WORK, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::record;
@@ -70,7 +70,8 @@ impl RootPlace {
         if !self.folder.join(MOUNTED_MARKER).try_exists()? {
             // Use a temporary thread, because it has to enter the root's mount namespace.
             let mounted = std::thread::scope(|scope| scope.spawn(|| self.mount_lease_directories(first)).join());
-            mounted.unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
+            mounted
+                .unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
             record::private(&self.folder.join(MOUNTED_MARKER))?;
         }

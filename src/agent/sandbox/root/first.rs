@@ -21,7 +21,7 @@ use rustix::thread::{CapabilitySet, UnshareFlags};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::layers::{OVERLAY, place, points, tree};
-use super::{CGROUP_LINK, HOME, IDS, RootSpec, SPEC, ErrorContext as _, WORK, enter, ids};
+use super::{CGROUP_LINK, ErrorContext as _, HOME, IDS, RootSpec, SPEC, WORK, enter, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
 use crate::os::signals::catch_ignored;

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE, PREPARED, RootSpec, ErrorContext as _, WORK, devices};
+use super::{BASE, ErrorContext as _, PREPARED, RootSpec, WORK, devices};
 use crate::os::syscalls::mount_setattr;
 
 /// The name of the staged overlay mount.
@@ -56,7 +56,8 @@ pub(super) enum Source {
 /// Returns the mount points in a root and their sources, parents first.
 pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
     let work = (spec.size_bytes > 0).then_some((WORK, 0o755));
-    let plain = NON_OVERLAY_DIRECTORIES.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
+    let plain =
+        NON_OVERLAY_DIRECTORIES.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
     let mut points: Vec<(PathBuf, Source)> = plain.chain([("/dev".into(), Source::Devices)]).collect();
     points.extend((!spec.network.is_own).then(|| ("/sys".into(), Source::Sys)));
     points.extend(spec.show.iter().map(|directory| (directory.clone(), Source::Shown)));

@@ -20,7 +20,7 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 
 use super::first::READY;
 use super::ids::Namespaces;
-use super::{CGROUP_LINK, RESULT_FILE, Made, ROOT, RootSpec, SPEC, ErrorContext as _, layers, network};
+use super::{CGROUP_LINK, ErrorContext as _, Made, RESULT_FILE, ROOT, RootSpec, SPEC, layers, network};
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
@@ -62,7 +62,8 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
 
     // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
-    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).context("enter the user namespace")?;
+    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User))
+        .context("enter the user namespace")?;
     let (log, mut pasta) = (directory.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
         pasta = spec.network.needs_pasta().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
@@ -82,7 +83,10 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
         let _ = first.kill();
         let log = fs::read_to_string(&log).unwrap_or_default();
         let mut lines = log.lines().filter(|line| !line.ends_with("to syslog"));
-        return Err(io::Error::other(format!("pasta failed to set up the network: {}", lines.next_back().unwrap_or_default())));
+        return Err(io::Error::other(format!(
+            "pasta failed to set up the network: {}",
+            lines.next_back().unwrap_or_default()
+        )));
     }
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
     // Closing its input tells the first process that the network is ready.

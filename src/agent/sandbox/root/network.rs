@@ -80,8 +80,10 @@ impl Network {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
-        let program =
-            directories.map(|directory| directory.join("pasta")).find(|program| program.is_file()).ok_or_else(missing)?;
+        let program = directories
+            .map(|directory| directory.join("pasta"))
+            .find(|program| program.is_file())
+            .ok_or_else(missing)?;
         let mut pasta = Command::new(program);
         pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
@@ -154,7 +156,10 @@ mod tests {
         let host = "search corp\nnameserver 127.0.0.53\nnameserver\t10.0.0.2 # office\n# nameserver 127.0.0.1";
         let root = "search corp\nnameserver 192.0.0.3\nnameserver\t10.0.0.2 # office\n# nameserver 127.0.0.1\n";
         assert_eq!(rewrite_resolvers(host), root);
-        assert_eq!(rewrite_resolvers("nameserver ::1\nnameserver 10.0.0.2\nnameserver 127.0.0.1\n"), "nameserver 10.0.0.2\n");
+        assert_eq!(
+            rewrite_resolvers("nameserver ::1\nnameserver 10.0.0.2\nnameserver 127.0.0.1\n"),
+            "nameserver 10.0.0.2\n"
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
-use super::{contained, with_dedicated_user, job_output};
+use super::{contained, job_output, with_dedicated_user};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::host::trial::{Bench, skip};
@@ -37,7 +37,8 @@ async fn job_may_enable_core_dumps_only_if_they_go_to_its_working_directory() {
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap();
     let stay = !pattern.starts_with(['/', '|']);
     let printed =
-        job_output(&bench, 7, "ulimit -c; if ulimit -c unlimited 2> /dev/null; then echo may; else echo never; fi").await;
+        job_output(&bench, 7, "ulimit -c; if ulimit -c unlimited 2> /dev/null; then echo may; else echo never; fi")
+            .await;
     assert_eq!(printed, if stay { "0\nmay\n" } else { "0\nnever\n" }, "{pattern}");
 }
 
@@ -76,7 +77,10 @@ async fn applies_the_configured_process_limit() {
     if bench.roots.uid().is_none() {
         return skip("no users for jobs here");
     }
-    assert_eq!(job_output(&bench, 7, "grep 'Max processes' /proc/self/limits | awk '{print $3, $4}'").await, "777 777\n");
+    assert_eq!(
+        job_output(&bench, 7, "grep 'Max processes' /proc/self/limits | awk '{print $3, $4}'").await,
+        "777 777\n"
+    );
 }
 
 #[tokio::test]
@@ -125,7 +129,8 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(bench.roots.epochs().unwrap().is_empty());
         let printed =
-            job_output(&bench, 8, "id -u; echo x > f && tar --format=ustar -cf f.tar f && stat -c %u f.tar \"$HOME\"").await;
+            job_output(&bench, 8, "id -u; echo x > f && tar --format=ustar -cf f.tar f && stat -c %u f.tar \"$HOME\"")
+                .await;
         let roots = bench.roots.host().roots(bench.roots.worker()).unwrap();
         let uid = roots.uid().unwrap();
         assert!(uid < 1 << 21, "{uid}");

@@ -18,12 +18,12 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::protocol_error;
-use super::files::{self, NewFile, Tree, parent_of, as_path};
+use super::files::{self, NewFile, Tree, as_path, parent_of};
 use super::index::{Hash, changed_at, hash_of};
+use super::protocol_error;
 use super::stream::Reader;
 use crate::transfer::stage::Stage;
-use crate::transfer::{Report, with_path, pattern, shown, error_message};
+use crate::transfer::{Report, error_message, pattern, shown, with_path};
 
 /// The results to fetch, and where to put them.
 #[derive(Debug, Clone)]
@@ -81,13 +81,20 @@ fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
     }
     let directory = parent_of(path).unwrap_or_default();
     if !directory.is_empty() {
-        tree.create_directory(directory, &|_| Err(io::Error::other("is a file or symlink locally, but a directory on the worker")))?;
+        tree.create_directory(directory, &|_| {
+            Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
+        })?;
     }
     Stage::make(&tree.path(directory), false)
 }
 
 /// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
-fn receive_result(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &mut Report) -> io::Result<Option<Hash>> {
+fn receive_result(
+    file: &ProjectFile,
+    new: &Path,
+    from: &mut Reader<impl Read>,
+    report: &mut Report,
+) -> io::Result<Option<Hash>> {
     let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
     let with_context = |error: io::Error| with_path(path, &error);
     let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {

@@ -133,7 +133,12 @@ impl IndexEntry {
 
     /// Returns the cached entry if it is still valid, and otherwise hashes the file. `found` must have been read after
     /// the time `at`.
-    pub(super) fn cached_or_hashed(known: Option<&Self>, path: &Path, found: &Metadata, at: SystemTime) -> io::Result<Self> {
+    pub(super) fn cached_or_hashed(
+        known: Option<&Self>,
+        path: &Path,
+        found: &Metadata,
+        at: SystemTime,
+    ) -> io::Result<Self> {
         match known {
             Some(known) if known.stamp == Some(Stamp::of(found)) => Ok(*known),
             _ => Ok(Self::new(files::hash(path, found)?, found, at)),

@@ -16,11 +16,11 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, NewFile, Tree, parent_of, as_path};
-use super::index::{Index, Key, IndexEntry, Stamp, hash_of};
+use super::files::{self, NewFile, Tree, as_path, parent_of};
+use super::index::{Index, IndexEntry, Key, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, ProjectLocation, protocol_error, groups, sweep};
-use crate::transfer::{with_path, is_below};
+use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
+use crate::transfer::{is_below, with_path};
 
 /// Receives a project and makes the working directory match it.
 pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
@@ -34,7 +34,8 @@ pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to:
     if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
         return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
     }
-    let mut incoming = IncomingProject { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+    let mut incoming =
+        IncomingProject { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
     let existing = incoming.existing_files(index);
     let count = groups::count_for(existing.len());
     to.send_now(Part::Summary(ProjectSummary { digests: groups::digests(&existing, count) }))?;
@@ -78,7 +79,10 @@ impl IncomingProject {
         for (path, known) in index.files {
             let Ok(Some(found)) = self.tree.metadata(&path) else { continue };
             let Some(mode) = files::mode_of(&found) else { continue };
-            let Ok(known) = IndexEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time) else { continue };
+            let Ok(known) = IndexEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time)
+            else {
+                continue;
+            };
             self.files.insert(path.clone(), known);
             existing.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
         }
@@ -90,7 +94,8 @@ impl IncomingProject {
     fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let directories: Vec<_> = std::iter::successors(parent_of(path), |directory| parent_of(directory)).collect();
+                let directories: Vec<_> =
+                    std::iter::successors(parent_of(path), |directory| parent_of(directory)).collect();
                 files::grant_owner_access(&self.tree.path(b""));
                 for directory in directories.into_iter().rev() {
                     if self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
@@ -107,7 +112,9 @@ impl IncomingProject {
         self.files.remove(path);
         self.with_access(path, |tree| match tree.metadata(path)? {
             // Leave directories to the sweep, since they may contain files that git ignores.
-            Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e)),
+            Some(found) if !found.is_dir() => {
+                fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e))
+            }
             _ => Ok(()),
         })
     }

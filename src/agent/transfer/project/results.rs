@@ -20,7 +20,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 use super::index::changed_at;
 use super::stream::Writer;
 use super::{ProjectLocation, files};
-use crate::transfer::{Report, limits, pattern, stage, error_message};
+use crate::transfer::{Report, error_message, limits, pattern, stage};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
 const MAX_NAMED: usize = 100;
@@ -43,7 +43,8 @@ pub(in crate::transfer) fn send_results(
     let mut results = Results { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
         let requested = place.folder.join(path);
-        let mut found = if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand(&requested) };
+        let mut found =
+            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand(&requested) };
         found.retain(|path| path.exists());
         let mut newest = None;
         for one in &found {

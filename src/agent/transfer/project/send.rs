@@ -13,7 +13,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuer
 use super::files::{self, Tree, as_path};
 use super::index::{Index, IndexEntry, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, protocol_error, groups};
+use super::{FILES_MAX, groups, protocol_error};
 use crate::transfer::{Report, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
@@ -87,7 +87,9 @@ pub fn send(
     let mut tree = Tree::new(&top);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
-    let Part::Summary(summary) = from.next()? else { return Err(protocol_error("expected a summary of the worker's files")) };
+    let Part::Summary(summary) = from.next()? else {
+        return Err(protocol_error("expected a summary of the worker's files"));
+    };
     let (changed, removed) = match summary.digests.len() / groups::DIGEST_BYTES {
         // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
@@ -213,7 +215,9 @@ fn send_file(
         match read {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())
-                if tree.metadata(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
+                if tree
+                    .metadata(path)?
+                    .is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
             {
                 return Ok(Some(IndexEntry::new(hash_of(&hasher), &found, now)));
             }

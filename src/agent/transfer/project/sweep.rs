@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::ProjectDone;
 
-use super::files::{self, parent_of, as_path};
+use super::files::{self, as_path, parent_of};
 use super::index::IndexEntry;
 use super::rules::{Rules, ignores, patterns};
-use crate::transfer::{with_path, stage};
+use crate::transfer::{stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
 const MAX_DEPTH: usize = 64;

@@ -204,8 +204,12 @@ fn fetched(pair: &Pair, requested: &str, incoming: &[(&str, &str)]) -> Result<Ve
     drop(to);
     let lines = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&lines);
-    let wanted =
-        Wanted { top: pair.path("here"), paths: vec![requested.into()], since: SystemTime::now(), suffix: ".job".into() };
+    let wanted = Wanted {
+        top: pair.path("here"),
+        paths: vec![requested.into()],
+        since: SystemTime::now(),
+        suffix: ".job".into(),
+    };
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     fetch(&wanted, &stream[..], &mut report).map_err(|error| error.to_string())?;
     Ok(lines.lock().unwrap().clone())
