@@ -1,68 +1,71 @@
-//! Which further folders a pool may have emptied.
+//! Validates the extra directories that a pool asks the agent to empty during cleaning.
 //!
-//! A pool's owner names folders by text. One wrong text (`/`, or a parent of the agent's own state) would take the host
-//! down with the worker, so a step looks at all of them before it acts on any.
+//! A pool's owner configures these directories as strings. One wrong entry (`/`, or a parent of the agent's state
+//! directory) would destroy the host, so a cleaning step validates all of them before it acts on any.
 //!
-//! Invariants
-//! * No allowed folder is, holds or lies in a folder that the system, or the agent, lives in, whatever its name.
-//! * No allowed folder of one worker is, holds or lies in one of another worker's of this agent: of its pool, or of a lease
-//!   that is open there.
+//! # Invariants
 //!
-//! Never here: touching a folder.
+//! * An allowed directory never overlaps a directory of the system or the agent, under any of its paths. Two
+//!   directories overlap if they are the same or one contains the other.
+//! * An allowed directory never overlaps a directory of another worker of this agent, whether that worker got it from
+//!   its pool or from an open lease.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::links;
-use super::system::SystemFolders;
+use super::system::SystemDirectories;
 use crate::host::Roots;
 use crate::supervisor;
 
-/// The further folders of a pool by their real paths for this worker, `{worker}` in each replaced; an error if one is not
-/// allowed.
+/// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
+/// is not allowed.
 pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
     }
     let own = |roots: &Roots| named.iter().map(|name| roots.further(name)).collect::<Vec<_>>();
     let names = own(roots);
-    names.iter().try_for_each(|name| plain(name))?;
-    let folders = links::real(&names, roots)?;
-    let system = SystemFolders::below(Path::new("/")).and(roots.host().state());
-    for (name, folder) in names.iter().zip(&folders) {
-        check(name, folder, &system)?;
+    names.iter().try_for_each(|name| check_absolute(name))?;
+    let directories = links::real(&names, roots)?;
+    let system = SystemDirectories::below(Path::new("/")).and(roots.host().state());
+    for (name, directory) in names.iter().zip(&directories) {
+        check(name, directory, &system)?;
     }
     for other in roots.host().others(roots.worker())? {
         let mut theirs = if other.pool() == roots.pool() { own(&other) } else { Vec::new() };
-        // Where its ways cannot be followed, that is for its own steps to say.
+        // If the other worker's paths cannot be resolved, its own cleaning steps report that.
         theirs = links::real(&theirs, &other).unwrap_or(theirs);
         for epoch in other.epochs().unwrap_or_default() {
             theirs.extend(supervisor::folders(&other.lease(epoch)));
         }
-        for folder in &folders {
-            if let Some(shared) = theirs.iter().find(|theirs| theirs.starts_with(folder) || folder.starts_with(theirs))
+        for directory in &directories {
+            if let Some(shared) =
+                theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
             {
-                // The name of the folder last: evidence is cut at its end.
-                let (other, folder) = (other.worker(), folder.display());
-                let words = format!("shared with {other}, use {{worker}} in its path: {folder} ({})", shared.display());
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, words));
+                // Put the path last, because long evidence is truncated at the end.
+                let (other, directory) = (other.worker(), directory.display());
+                let message =
+                    format!("shared with {other}, use {{worker}} in its path: {directory} ({})", shared.display());
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
         }
     }
-    Ok(folders)
+    Ok(directories)
 }
 
-/// Refuses a name that is not absolute and plain.
-fn plain(name: &Path) -> io::Result<()> {
-    let plain = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    if name.is_absolute() && plain { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
+/// Rejects a path that is relative or contains `..`.
+fn check_absolute(name: &Path) -> io::Result<()> {
+    let is_normal = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
+    if name.is_absolute() && is_normal { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
 }
 
-/// Refuses a folder of this name that holds, or lies in, what the host or the agent needs.
-fn check(name: &Path, folder: &Path, system: &SystemFolders) -> io::Result<()> {
-    let Some(listed) = system.conflict(folder)? else { return Ok(()) };
-    let at = if name == folder { String::new() } else { format!("leads to {}, which ", folder.display()) };
-    refused(name, &format!("{at}is, holds or lies in {}, a folder of the system's or the agent's", listed.display()))
+/// Rejects a directory that overlaps one that the host or the agent needs. `name` is the configured path and
+/// `directory` is its real path.
+fn check(name: &Path, directory: &Path, system: &SystemDirectories) -> io::Result<()> {
+    let Some(listed) = system.conflict(directory)? else { return Ok(()) };
+    let at = if name == directory { String::new() } else { format!("leads to {}, which ", directory.display()) };
+    refused(name, &format!("{at}overlaps {}, a directory that the system or the agent needs", listed.display()))
 }
 
 fn refused(name: &Path, why: &str) -> io::Result<()> {
@@ -74,9 +77,9 @@ mod tests {
     use super::*;
     use crate::host::trial::Bench;
 
-    // Only the check itself: nothing here may ever reach a step.
+    // This test calls only the check. These paths must never reach a real cleaning step.
     #[test]
-    fn what_the_host_needs_is_refused() {
+    fn rejects_system_and_agent_directories() {
         let bench = Bench::without(&["cgroup"]);
         let state = bench.roots.host().state();
         let wrong = [
@@ -98,20 +101,20 @@ mod tests {
             "",
             "/tmp/../etc",
         ];
-        let system = SystemFolders::below(Path::new("/")).and(state);
-        let check = |folder: &Path| plain(folder).and_then(|()| check(folder, folder, &system));
+        let system = SystemDirectories::below(Path::new("/")).and(state);
+        let check = |directory: &Path| check_absolute(directory).and_then(|()| check(directory, directory, &system));
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
-        for folder in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
-            assert!(check(folder).is_err(), "{}", folder.display());
+        for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
+            assert!(check(directory).is_err(), "{}", directory.display());
         }
-        for folder in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
-            assert!(check(Path::new(folder)).is_ok(), "{folder}");
+        for directory in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
+            assert!(check(Path::new(directory)).is_ok(), "{directory}");
         }
     }
 
     #[test]
-    fn no_folder_is_shared_between_workers() {
+    fn rejects_directories_shared_between_workers() {
         let bench = Bench::without(&["cgroup"]);
         let host = bench.roots.host();
         let other = host.roots("pools/ci/workers/w-10").unwrap();
@@ -128,10 +131,11 @@ mod tests {
         for right in ["/scratch/{worker}", "/scratch-{worker}", "/scratch/{worker}/x"] {
             assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
         }
-        // Alone in its pool, until a lease of another pool's worker was given the same folder.
+        // A worker that is alone in its pool may use the directory, until a lease in another pool gets an overlapping
+        // one.
         let shared = ["/scratch"].as_slice();
         assert!(allowed(shared, &elsewhere).is_ok());
-        supervisor::lease_with_folders_in_a_test(&other.lease(7), &["/scratch/deep"]);
+        supervisor::write_spec_for_test(&other.lease(7), &["/scratch/deep"]);
         assert!(allowed(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
     }
 }

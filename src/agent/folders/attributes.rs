@@ -1,14 +1,14 @@
-//! Folders that stay when what is in them goes: the worker's own, and the pool's further ones.
+//! Records and restores the metadata of directories that cleaning empties but keeps: the worker's own and the pool's
+//! extra ones.
 //!
-//! A job may close such a folder, give it away, make it immutable, remove it or put something else in its place. It may
-//! also leave in it what empties no folder: attributes, in which anything can be kept, lists of who has access to what is
-//! made there, flags. What it was is noted before each job, when the worker is clean, and is what it is made again.
+//! A job may change such a directory's permissions or owner, make it immutable, remove it or replace it. It may also
+//! leave state that emptying does not remove: extended attributes (which can hold arbitrary data), default ACLs and
+//! inode flags. The metadata is recorded before each job, while the worker is clean, and restored afterwards.
 //!
-//! Invariants
-//! * No component is followed to get there.
-//! * Only what was noted is set.
+//! # Invariants
 //!
-//! Never here: what is in a folder; mounts.
+//! * No symlink is followed in any component of the path.
+//! * Only metadata that was recorded is restored.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr};
@@ -24,26 +24,26 @@ use serde::{Deserialize, Serialize};
 use crate::os::open;
 use crate::processes::Evidence;
 
-/// What is noted of a folder. What an older agent did not note is not known.
+/// The recorded metadata of a directory. Fields that an older agent did not record are `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FolderAttributes {
     mode: u32,
     owner: u32,
     group: u32,
-    /// Of its flags, those in [`CHOSEN`].
+    /// The directory's inode flags, limited to [`USER_FLAGS`].
     #[serde(default)]
     flags: Option<u32>,
-    /// Extended attributes by name; lists of who has access, and who has to what is made in it, are among them.
+    /// The extended attributes by name, including the access and default ACLs.
     #[serde(default)]
     attributes: Option<BTreeMap<String, Vec<u8>>>,
 }
 
-/// Folders by the names that a baseline has for them.
+/// Directory metadata, keyed by the name that the baseline uses for each directory.
 pub(crate) type AttributesByFolder = BTreeMap<String, FolderAttributes>;
 
-/// Flags that users set on a folder; the others say how the filesystem keeps it. Those against changes are not among them:
-/// cleaning removes these in any case.
-const CHOSEN: IFlags = IFlags::COMPRESSED
+/// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The
+/// immutable and append-only flags are excluded, because cleaning always removes them.
+const USER_FLAGS: IFlags = IFlags::COMPRESSED
     .union(IFlags::DIRSYNC)
     .union(IFlags::JOURNALING)
     .union(IFlags::NOATIME)
@@ -52,138 +52,146 @@ const CHOSEN: IFlags = IFlags::COMPRESSED
     .union(IFlags::PROJECT_INHERIT)
     .union(IFlags::SYNC)
     .union(IFlags::TOPDIR)
-    // That names differ only by more than case; FS_CASEFOLD_FL.
+    // FS_CASEFOLD_FL, which makes names case-insensitive.
     .union(IFlags::from_bits_retain(0x4000_0000));
 
-/// Against changes.
-const CLOSED: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+/// The inode flags that prevent changes to a directory.
+const WRITE_PROTECTION_FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
-/// What the kernel itself sees to, by what it finds in a file.
-const MEASURED: [&str; 2] = ["security.ima", "security.evm"];
+/// The extended attributes that the kernel maintains itself, based on a file's contents.
+const KERNEL_MANAGED_ATTRIBUTES: [&str; 2] = ["security.ima", "security.evm"];
 
-/// The most that the names of a file's attributes take, and the value of one (XATTR_LIST_MAX, XATTR_SIZE_MAX).
-const ATTRIBUTE_BYTES: usize = 65_536;
+/// The maximum size of a file's list of attribute names, and of one value (XATTR_LIST_MAX, XATTR_SIZE_MAX).
+const MAX_ATTRIBUTE_BYTES: usize = 65_536;
 
 impl FolderAttributes {
-    /// Whether this is what was noted, as far as it was.
-    pub(crate) fn is_still(&self, was: &Self) -> bool {
-        (self.mode, self.owner, self.group) == (was.mode, was.owner, was.group)
-            && (was.flags.is_none() || self.flags == was.flags)
-            && (was.attributes.is_none() || self.attributes == was.attributes)
+    /// Returns `true` if this metadata matches the recorded metadata. Fields that were not recorded are ignored.
+    pub(crate) fn is_still(&self, recorded: &Self) -> bool {
+        (self.mode, self.owner, self.group) == (recorded.mode, recorded.owner, recorded.group)
+            && (recorded.flags.is_none() || self.flags == recorded.flags)
+            && (recorded.attributes.is_none() || self.attributes == recorded.attributes)
     }
 }
 
-/// What a folder is now; none where there is none.
-pub(crate) fn look(folder: &Path) -> io::Result<Option<FolderAttributes>> {
-    match rustix::fs::open(folder, HANDLE, Mode::empty()) {
-        Ok(handle) => of(&handle).map(Some),
+/// Reads a directory's current metadata. Returns `None` if there is no directory at the path.
+pub(crate) fn look(directory: &Path) -> io::Result<Option<FolderAttributes>> {
+    match rustix::fs::open(directory, PATH_HANDLE_FLAGS, Mode::empty()) {
+        Ok(handle) => read_metadata(&handle).map(Some),
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Makes a folder what it was. It holds whatever it holds; made anew, nothing.
-pub(crate) fn restore(folder: &Path, was: &FolderAttributes, openat2: bool, evidence: &mut Evidence) -> io::Result<()> {
-    let shown = || folder.as_os_str().as_bytes().escape_ascii().to_string();
-    let (Some(above), Some(name)) = (folder.parent(), folder.file_name()) else { return Ok(()) };
-    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", above.display()));
-    let above = open::open_folder(above, openat2)?.ok_or_else(missing)?;
-    let handle = match enter(&above, name) {
+/// Restores a directory's recorded metadata without touching its contents. Creates an empty directory if it is missing
+/// or was replaced.
+pub(crate) fn restore(
+    directory: &Path,
+    recorded: &FolderAttributes,
+    openat2: bool,
+    evidence: &mut Evidence,
+) -> io::Result<()> {
+    let shown = || directory.as_os_str().as_bytes().escape_ascii().to_string();
+    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return Ok(()) };
+    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", parent.display()));
+    let parent = open::open_folder(parent, openat2)?.ok_or_else(missing)?;
+    let handle = match open_child(&parent, name) {
         Ok(handle) => handle,
         Err(error @ (Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => {
             if error != Errno::NOENT {
-                rustix::fs::unlinkat(&above, name, AtFlags::empty())?;
+                rustix::fs::unlinkat(&parent, name, AtFlags::empty())?;
             }
-            rustix::fs::mkdirat(&above, name, Mode::RWXU)?;
+            rustix::fs::mkdirat(&parent, name, Mode::RWXU)?;
             evidence.note("made-again", shown());
-            enter(&above, name)?
+            open_child(&parent, name)?
         }
         Err(error) => return Err(error.into()),
     };
-    let place = CString::new(open::proc_path(handle.as_fd()))?;
-    let before = of(&handle)?;
-    // To be opened, and so to be rid of flags, it may have to be open first. Flags forbid that, but not to root.
+    let path = CString::new(open::proc_path(handle.as_fd()))?;
+    let before = read_metadata(&handle)?;
+    // Clearing flags requires opening the directory, which may first need its permissions restored. Flags can make the
+    // chmod fail, but root can open the directory regardless.
     if before.mode & 0o700 != 0o700 {
-        let _ = rustix::fs::chmod(&place, Mode::RWXU);
+        let _ = rustix::fs::chmod(&path, Mode::RWXU);
     }
     let reopened = open::reopen(handle.as_fd(), OFlags::DIRECTORY);
     let flags = |file| rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
-    let is_open = before.mode & 0o700 == 0o700 && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(CLOSED));
-    if is_open && before.is_still(was) {
+    let is_accessible = before.mode & 0o700 == 0o700
+        && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(WRITE_PROTECTION_FLAGS));
+    if is_accessible && before.is_still(recorded) {
         return Ok(());
     }
     let mut changed = false;
     if let Ok(file) = &reopened
-        && flags(file).intersects(CLOSED)
+        && flags(file).intersects(WRITE_PROTECTION_FLAGS)
     {
-        rustix::fs::ioctl_setflags(file, flags(file) - CLOSED)?;
+        rustix::fs::ioctl_setflags(file, flags(file) - WRITE_PROTECTION_FLAGS)?;
         changed = true;
     }
-    if let Some(was) = &was.attributes {
-        set_attributes(&place, was)?;
+    if let Some(recorded) = &recorded.attributes {
+        set_attributes(&path, recorded)?;
     }
-    let now = of(&handle)?;
-    if (now.owner, now.group) != (was.owner, was.group) {
-        rustix::fs::chown(&place, Some(Uid::from_raw(was.owner)), Some(Gid::from_raw(was.group)))?;
+    let current = read_metadata(&handle)?;
+    if (current.owner, current.group) != (recorded.owner, recorded.group) {
+        rustix::fs::chown(&path, Some(Uid::from_raw(recorded.owner)), Some(Gid::from_raw(recorded.group)))?;
     }
-    // After the owner and the lists of who has access, whose changes change it.
-    if of(&handle)?.mode != was.mode {
-        rustix::fs::chmod(&place, Mode::from_raw_mode(was.mode))?;
+    // Set the mode last, because changing the owner or the ACLs also changes it.
+    if read_metadata(&handle)?.mode != recorded.mode {
+        rustix::fs::chmod(&path, Mode::from_raw_mode(recorded.mode))?;
     }
-    if let (Ok(file), Some(was)) = (&reopened, was.flags)
-        && flags(file).intersection(CHOSEN).bits() != was
+    if let (Ok(file), Some(recorded)) = (&reopened, recorded.flags)
+        && flags(file).intersection(USER_FLAGS).bits() != recorded
     {
-        match rustix::fs::ioctl_setflags(file, (flags(file) - CHOSEN) | IFlags::from_bits_retain(was)) {
-            // Some can be changed only once nothing is in it.
+        match rustix::fs::ioctl_setflags(file, (flags(file) - USER_FLAGS) | IFlags::from_bits_retain(recorded)) {
+            // Some flags can only be changed on an empty directory.
             Ok(()) | Err(Errno::NOTEMPTY) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    if changed || !before.is_still(was) {
+    if changed || !before.is_still(recorded) {
         evidence.note("set-right", shown());
     }
     Ok(())
 }
 
-const HANDLE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PATH_HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-fn enter(above: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
-    rustix::fs::openat(above, name, HANDLE, Mode::empty())
+fn open_child(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+    rustix::fs::openat(parent, name, PATH_HANDLE_FLAGS, Mode::empty())
 }
 
-fn of(handle: &OwnedFd) -> io::Result<FolderAttributes> {
+fn read_metadata(handle: &OwnedFd) -> io::Result<FolderAttributes> {
     let status = rustix::fs::fstat(handle)?;
     let flags = open::reopen(handle.as_fd(), OFlags::DIRECTORY).and_then(|file| rustix::fs::ioctl_getflags(&file));
     Ok(FolderAttributes {
         mode: status.st_mode & 0o7777,
         owner: status.st_uid,
         group: status.st_gid,
-        flags: flags.ok().map(|flags| flags.intersection(CHOSEN).bits()),
+        flags: flags.ok().map(|flags| flags.intersection(USER_FLAGS).bits()),
         attributes: attributes(&CString::new(open::proc_path(handle.as_fd()))?)?,
     })
 }
 
-/// The attributes of what is at a path; none where the filesystem has none.
-fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
+/// Reads the extended attributes at a path. Returns `None` if they are unsupported or cannot be listed.
+fn attributes(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut names = Vec::new();
-    match rustix::fs::listxattr_query(place) {
+    match rustix::fs::listxattr_query(path) {
         Ok(0) => return Ok(Some(BTreeMap::new())),
-        Ok(_) => names.resize(ATTRIBUTE_BYTES, 0),
+        Ok(_) => names.resize(MAX_ATTRIBUTE_BYTES, 0),
         Err(Errno::OPNOTSUPP | Errno::ACCESS | Errno::PERM) => return Ok(None),
         Err(error) => return Err(error.into()),
     }
-    let length = rustix::fs::listxattr(place, &mut names[..])?;
+    let length = rustix::fs::listxattr(path, &mut names[..])?;
     let mut found = BTreeMap::new();
-    let mut value = vec![0; ATTRIBUTE_BYTES];
+    let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        // One that a job gave a name of no text has no business there, and is taken away by what it is.
+        // Names are stored as text, so a name that is not valid UTF-8 is converted lossily.
         let shown = String::from_utf8_lossy(name).into_owned();
-        if MEASURED.contains(&&*shown) {
+        if KERNEL_MANAGED_ATTRIBUTES.contains(&&*shown) {
             continue;
         }
-        match rustix::fs::getxattr(place, name, &mut value[..]) {
+        match rustix::fs::getxattr(path, name, &mut value[..]) {
             Ok(length) => drop(found.insert(shown, value[..length].to_vec())),
-            // Not for this user's eyes, and so not for his to set.
+            // This user cannot read the attribute, and so cannot set it either.
             Err(Errno::NODATA | Errno::ACCESS | Errno::PERM | Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
         }
@@ -191,14 +199,14 @@ fn attributes(place: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     Ok(Some(found))
 }
 
-/// Takes away attributes that were not there, and sets those that were something else.
-fn set_attributes(place: &CStr, was: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
-    let now = attributes(place)?.unwrap_or_default();
-    for name in now.keys().filter(|name| !was.contains_key(*name)) {
-        rustix::fs::removexattr(place, name.as_str())?;
+/// Removes extended attributes that were not recorded, and resets those whose values changed.
+fn set_attributes(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
+    let current = attributes(path)?.unwrap_or_default();
+    for name in current.keys().filter(|name| !recorded.contains_key(*name)) {
+        rustix::fs::removexattr(path, name.as_str())?;
     }
-    for (name, value) in was.iter().filter(|(name, value)| now.get(*name) != Some(*value)) {
-        rustix::fs::setxattr(place, name.as_str(), value, XattrFlags::empty())?;
+    for (name, value) in recorded.iter().filter(|(name, value)| current.get(*name) != Some(*value)) {
+        rustix::fs::setxattr(path, name.as_str(), value, XattrFlags::empty())?;
     }
     Ok(())
 }

@@ -1,18 +1,18 @@
-//! Where the further folders that a pool names really are: an operator may have put links in their ways.
+//! Resolves a pool's extra directories to their real paths, since an operator may have configured them through
+//! symlinks.
 //!
-//! `/srv/ci` may be a link to the disk that is large enough. Steps follow no link, because a job could have made one; so the
-//! links are followed here, once, and everything else goes by the real path. A job that may change what the agent's user may
-//! could put a link in the place of a folder, and have cleaning empty another. So the ways are noted before each job, and
-//! hold until the folders were emptied.
+//! For example, `/srv/ci` may link to a larger disk. Cleaning steps never follow links, because a job could have
+//! created them. Links are therefore resolved once, here, and all other code uses the real path. A job with the same
+//! permissions as the agent could replace a directory with a link and make cleaning empty a different one. To prevent
+//! that, the real paths are recorded before each job and stay fixed until the directories have been emptied.
 //!
 //! ```text
-//!   kept/ways   the real path of each folder, by its name, while there may be something of a job
+//!   kept/ways   maps each configured path to its real path, while a job's files may remain
 //! ```
 //!
-//! Invariants
-//! * No link is followed that a job may have made or changed.
+//! # Invariants
 //!
-//! Never here: whether a folder may be emptied.
+//! * A link that a job may have created or changed is never followed.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,71 +28,75 @@ use serde::Deserialize;
 use crate::host::{Roots, reach};
 use crate::os::{mounts, record};
 
-/// Links in one way; as many as the kernel follows.
-const LINKS: u32 = 40;
+/// The maximum number of symlinks to follow in one path, which matches the kernel's limit.
+const MAX_SYMLINKS: u32 = 40;
 
-/// Real paths by names.
+/// A map from each configured path to its real path.
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
 
-/// The real paths of these folders, in their order.
+/// Returns the real paths of these directories, in the same order.
 pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
     }
-    let noted = record::read::<RealPaths>(&path(roots))?;
-    // Asked for foreign links only: an agent may have many workers, and looks at the ways of each.
-    let jobs = LazyCell::new(|| -> io::Result<Vec<u32>> {
+    let recorded = record::read::<RealPaths>(&path(roots))?;
+    // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
+    // workers.
+    let job_users = LazyCell::new(|| -> io::Result<Vec<u32>> {
         let others = roots.host().others(roots.worker())?;
         Ok(others.iter().chain([roots]).filter_map(Roots::uid).collect())
     });
-    let is_a_jobs = |user: u32| match &*jobs {
-        Ok(jobs) => Ok(jobs.contains(&user)),
+    let is_job_user = |user: u32| match &*job_users {
+        Ok(job_users) => Ok(job_users.contains(&user)),
         Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
     };
-    let real = |folder: &PathBuf| -> io::Result<PathBuf> {
-        let was = match &noted {
-            Some(noted) => noted.get(folder).cloned(),
-            // Agents of release 0.1.0 note no ways, and give no job a folder behind a link.
-            None => (reach::is_noted(roots)? && was_given(roots, folder)?).then(|| folder.clone()),
+    let real = |directory: &PathBuf| -> io::Result<PathBuf> {
+        let previous = match &recorded {
+            Some(recorded) => recorded.get(directory).cloned(),
+            // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
+            None => (reach::is_noted(roots)? && was_given(roots, directory)?).then(|| directory.clone()),
         };
-        match was {
-            Some(was) if was == *folder => Ok(was),
-            Some(was) if follow(folder, is_a_jobs)? != was => Err(link_changed(folder, &was)),
-            Some(was) => Ok(was),
-            None => follow(folder, is_a_jobs),
+        match previous {
+            Some(previous) if previous == *directory => Ok(previous),
+            Some(previous) if resolve_links(directory, is_job_user)? != previous => {
+                Err(link_changed_error(directory, &previous))
+            }
+            Some(previous) => Ok(previous),
+            None => resolve_links(directory, is_job_user),
         }
     };
     named.iter().map(real).collect()
 }
 
-/// Whether a job was given this further folder, as the worker's baseline says.
-fn was_given(roots: &Roots, folder: &Path) -> io::Result<bool> {
+/// Returns `true` if the worker's baseline shows that a job was given this extra directory.
+fn was_given(roots: &Roots, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
         #[serde(default)]
         covered: BTreeSet<String>,
     }
     let stored = record::read::<Baseline>(&roots.folder().join("baseline.json"))?;
-    Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(folder))))
+    Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(directory))))
 }
 
-/// Notes the ways for a job that is about to begin.
-pub(crate) fn note(roots: &Roots, named: &[String], folders: &[PathBuf]) -> io::Result<()> {
+/// Records the real paths of the extra directories before a job starts.
+pub(crate) fn note(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
     if named.is_empty() {
         return Ok(());
     }
-    let ways: RealPaths = named.iter().map(|name| roots.further(name)).zip(folders.iter().cloned()).collect();
-    record::write_unsynced(&path(roots), &ways)
+    let real_paths: RealPaths = named.iter().map(|name| roots.further(name)).zip(directories.iter().cloned()).collect();
+    record::write_unsynced(&path(roots), &real_paths)
 }
 
-/// Takes the links as they are: an operator has resumed the worker. What was no link stays none.
+/// Accepts the current link targets after an operator has resumed the worker. Paths that had no links still may not
+/// gain any.
 pub(crate) fn accept(roots: &Roots) -> io::Result<()> {
-    let Some(mut ways) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
-    ways.retain(|name, real| name == real);
-    record::write_unsynced(&path(roots), &ways)
+    let Some(mut real_paths) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
+    real_paths.retain(|name, real| name == real);
+    record::write_unsynced(&path(roots), &real_paths)
 }
 
-/// Forgets the ways, after a plan that has emptied the folders.
+/// Deletes the recorded real paths if the plan has emptied the directories.
 pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
@@ -107,20 +111,22 @@ fn path(roots: &Roots) -> PathBuf {
     roots.kept().join("ways")
 }
 
-/// Who turns a link may have the next cleaning empty any folder. The names last: evidence is cut at its end.
-fn link_changed(folder: &Path, was: &Path) -> io::Error {
-    let (folder, was) = (folder.display(), was.display());
-    let words = format!("link changed during the job, put it back or resume the worker: {folder} led to {was}");
-    io::Error::new(io::ErrorKind::InvalidInput, words)
+/// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
+/// come last, because long evidence is truncated at the end.
+fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
+    let (directory, previous) = (directory.display(), previous.display());
+    let message =
+        format!("link changed during the job, put it back or resume the worker: {directory} led to {previous}");
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
-/// Follows the links in a path, but for those that users of jobs have made: steps find these, and take them away. What is
-/// not there yet keeps its name.
-fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
+/// Resolves the symlinks in a path. Links owned by a job's user are not followed, so that cleaning steps find and
+/// remove them. Components that do not exist yet are kept as they are.
+fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
-    let (mut ahead, mut real, mut links) = (parts(named), PathBuf::from("/"), 0);
-    while let Some(part) = ahead.pop() {
+    let (mut remaining, mut real, mut links) = (reversed_components(named), PathBuf::from("/"), 0);
+    while let Some(part) = remaining.pop() {
         if part == ".." {
             real.pop();
             continue;
@@ -128,20 +134,20 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
         let next = real.join(part);
         let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
         match fs::symlink_metadata(&next) {
-            Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_a_jobs(found.uid())?) => {
+            Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_job_user(found.uid())?) => {
                 links += 1;
-                if links > LINKS {
-                    return Err(refused(format!("too many links on the way to {}", named.display())));
+                if links > MAX_SYMLINKS {
+                    return Err(refused(format!("too many symlinks in the path {}", named.display())));
                 }
                 if !is_ours(found.uid()) {
                     let (link, owner) = (next.display(), found.uid());
-                    return Err(refused(format!("{link} is a link that user {owner} has made; not followed")));
+                    return Err(refused(format!("{link} is a symlink owned by user {owner}; not followed")));
                 }
                 let target = fs::read_link(&next)?;
                 if target.is_absolute() {
                     real = PathBuf::from("/");
                 }
-                ahead.extend(parts(&target));
+                remaining.extend(reversed_components(&target));
             }
             Ok(_) => real = next,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => real = next,
@@ -151,8 +157,8 @@ fn follow(named: &Path, is_a_jobs: impl Fn(u32) -> io::Result<bool>) -> io::Resu
     Ok(real)
 }
 
-/// The parts of a path, the first one last.
-fn parts(path: &Path) -> Vec<OsString> {
+/// Returns the components of a path in reverse order.
+fn reversed_components(path: &Path) -> Vec<OsString> {
     let part = |part: Component<'_>| match part {
         Component::Normal(_) | Component::ParentDir => Some(part.as_os_str().to_owned()),
         Component::RootDir | Component::CurDir | Component::Prefix(_) => None,
@@ -167,36 +173,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_are_followed_to_what_need_not_be_there() {
-        let place = tempfile::tempdir().unwrap();
-        let root = &fs::canonicalize(place.path()).unwrap();
+    fn resolves_links_even_if_the_target_is_missing() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = &fs::canonicalize(temp_dir.path()).unwrap();
         fs::create_dir_all(root.join("disk/ci")).unwrap();
         for (link, target) in [("srv", "./disk"), ("disk/up", "../srv/ci"), ("disk/round", "round")] {
             symlink(target, root.join(link)).unwrap();
         }
         symlink(root.join("disk"), root.join("whole")).unwrap();
-        let follow = |folder: &str| super::follow(&root.join(folder), |_| Ok(false));
-        for (folder, led) in [
+        let resolve_links = |directory: &str| super::resolve_links(&root.join(directory), |_| Ok(false));
+        for (directory, expected) in [
             ("disk/ci", "disk/ci"),
             ("srv/ci", "disk/ci"),
             ("whole/new/x", "disk/new/x"),
             ("srv/up/x", "disk/ci/x"),
             ("none/x", "none/x"),
         ] {
-            assert_eq!(follow(folder).unwrap(), root.join(led), "{folder}");
+            assert_eq!(resolve_links(directory).unwrap(), root.join(expected), "{directory}");
         }
-        assert!(follow("srv/round").unwrap_err().to_string().contains("too many links"));
+        assert!(resolve_links("srv/round").unwrap_err().to_string().contains("too many links"));
     }
 
     #[test]
-    fn a_link_of_somebody_elses_is_not_followed() {
-        let place = tempfile::tempdir().unwrap();
-        let link = fs::canonicalize(place.path()).unwrap().join("link");
+    fn does_not_follow_links_owned_by_other_users() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let link = fs::canonicalize(temp_dir.path()).unwrap().join("link");
         symlink("/", &link).unwrap();
         if std::os::unix::fs::lchown(&link, Some(4711), None).is_err() {
             return crate::host::trial::skip("no right to give a link away");
         }
-        assert!(follow(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
-        assert_eq!(follow(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");
+        assert!(resolve_links(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
+        assert_eq!(resolve_links(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");
     }
 }

@@ -1,18 +1,18 @@
-//! Groups of processes in cgroup v2: one per lease, below a folder that the agent makes.
+//! Manages cgroup v2 groups: one per lease, under a directory that the agent creates.
 //!
-//! A group catches every descendant, also one that forked twice and made its own session, and is killed at once. Only the
-//! core files are used (`cgroup.procs`, `cgroup.events`, `cgroup.kill`, `cgroup.freeze`), which need no controller, so a
-//! hybrid host with v2 at /sys/fs/cgroup/unified does as well. The mount is looked up in /proc/self/mountinfo.
+//! A cgroup contains every descendant of a job, even one that double-forks and starts its own session, and can be
+//! killed as a unit. Only the core files are required (`cgroup.procs`, `cgroup.events`, `cgroup.kill`,
+//! `cgroup.freeze`). They need no controller, so a hybrid host with v2 at /sys/fs/cgroup/unified works too. The mount
+//! point is read from /proc/self/mountinfo.
 //!
 //! ```text
-//! <mount>/<own group>/remuda-<instance>/<pool.worker>-<epoch>/{self, job}      self: the supervisor; job: what it started
+//! <mount>/<own group>/remuda-<instance>/<pool.worker>-<epoch>/{self, job}      self: the supervisor; job: its children
 //! ```
 //!
-//! Invariants
-//! * A group that is gone counts as empty.
-//! * Nothing is ever moved into a group but by itself.
+//! # Invariants
 //!
-//! Never here: deciding which group may be killed.
+//! * A cgroup that no longer exists counts as empty.
+//! * A process only ever moves itself into a cgroup.
 
 use std::collections::HashSet;
 use std::ffi::{CStr, CString};
@@ -26,18 +26,19 @@ use rustix::io::Errno;
 use crate::os::process::Pid;
 use crate::os::{kernel, mounts};
 
-/// The groups that a supervisor makes in its lease's.
-const MADE: [&str; 2] = ["self", "job"];
+/// The child cgroups that a supervisor creates in its lease's cgroup.
+const SUPERVISOR_SUBGROUPS: [&str; 2] = ["self", "job"];
 
 mod limits {
-    /// Groups looked at below one group; a job that nests deeper or wider is listed no further, and is killed as a whole
-    /// all the same.
-    pub(super) const GROUPS: usize = 4096;
-    /// Rounds of reading and signalling where the kernel has no `cgroup.kill`: the first are over before all are frozen.
+    /// The maximum number of descendant cgroups to list. A job that creates more is still killed as a whole.
+    pub(super) const MAX_LISTED_GROUPS: usize = 4096;
+    /// The maximum number of list-and-kill rounds on kernels without `cgroup.kill`. The first rounds may finish before
+    /// every process is frozen.
     pub(super) const KILL_ROUNDS: u32 = 50;
 }
 
-/// A folder in which this process can make groups: `preferred` if it still can, its own group, else the root of the mount.
+/// Finds a directory in which this process can create cgroups. Tries `preferred`, then its own cgroup, then the root of
+/// the mount.
 pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     let own = own_group();
     let mounts = mounts::read().ok()?;
@@ -46,15 +47,16 @@ pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     for point in points {
         if let Some(own) = &own {
             let own = point.join(own);
-            candidates.push(unit_around(&own).unwrap_or(own));
+            candidates.push(enclosing_unit(&own).unwrap_or(own));
         }
         candidates.push(point);
     }
-    candidates.into_iter().find(|base| can_make_groups(base))
+    candidates.into_iter().find(|base| can_create_groups(base))
 }
 
-/// The group of a unit, where systemd has put its process into one within (`DelegateSubgroup`). It marks what it delegates.
-fn unit_around(own: &Path) -> Option<PathBuf> {
+/// Returns the systemd unit's cgroup if systemd put this process in a subgroup of it (`DelegateSubgroup`). systemd
+/// marks delegated cgroups with an extended attribute.
+fn enclosing_unit(own: &Path) -> Option<PathBuf> {
     let is_delegated = |group: &Path| {
         let mut value = [0; 1];
         rustix::fs::getxattr(group, "user.delegate", &mut value).is_ok_and(|length| value[..length] == *b"1")
@@ -63,26 +65,27 @@ fn unit_around(own: &Path) -> Option<PathBuf> {
     Some(around.to_path_buf())
 }
 
-/// Has groups in `group` account for their memory, where the kernel lets them: it refuses a group that has processes itself.
+/// Tries to enable memory accounting for the children of `group`. The kernel refuses if `group` itself contains
+/// processes.
 pub(crate) fn account_memory_in(group: &Path) {
-    // Where the controller is not to be had the measure is absent, and says so.
+    // If the controller is unavailable, memory usage is reported as missing.
     let _ = fs::write(group.join("cgroup.subtree_control"), "+memory");
 }
 
-/// The same for groups that are made in `groups`.
+/// Tries to enable memory accounting for the cgroups that will be created in `groups`.
 pub(crate) fn account_memory_below(groups: &Path) {
-    hand_down_below(groups, "+memory");
+    enable_controller_below(groups, "+memory");
 }
 
-/// Gives the groups in a lease's `group` a controller (`+name`), as far as the host has it.
-pub(crate) fn hand_down(group: &Path, controller: &str) {
-    group.parent().into_iter().for_each(|groups| hand_down_below(groups, controller));
+/// Enables a controller (`+name`) for the children of a lease's `group`, if the host has that controller.
+pub(crate) fn enable_controller(group: &Path, controller: &str) {
+    group.parent().into_iter().for_each(|groups| enable_controller_below(groups, controller));
     let _ = fs::write(group.join("cgroup.subtree_control"), controller);
 }
 
-/// The same for groups that are made in `groups`, whose unit may have to begin with it. Only a unit whose processes are in a group
-/// within: in any other, systemd could not start them again.
-fn hand_down_below(groups: &Path, controller: &str) {
+/// Enables a controller for the cgroups created in `groups`, first enabling it on the enclosing systemd unit if needed.
+/// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
+fn enable_controller_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_group()?;
         let around = own.parent().filter(|around| !around.as_os_str().is_empty())?;
@@ -93,86 +96,86 @@ fn hand_down_below(groups: &Path, controller: &str) {
     }
 }
 
-/// Whether groups that are made in `groups` can limit their memory.
+/// Returns `true` if cgroups created in `groups` support memory limits.
 pub(crate) fn limits_memory(groups: &Path) -> bool {
     kernel::text(groups.join("cgroup.subtree_control"))
         .is_ok_and(|names| names.split_whitespace().any(|it| it == "memory"))
 }
 
-/// Whether groups in `base` can be killed by one write.
+/// Returns `true` if cgroups in `base` support `cgroup.kill`.
 pub fn has_kill(base: &Path) -> bool {
-    with_trial(base, |trial| trial.join("cgroup.kill").exists())
+    with_probe_group(base, |probe| probe.join("cgroup.kill").exists())
 }
 
-fn can_make_groups(base: &Path) -> bool {
-    // Moving a process asks for write access at the common ancestor of its old and its new group.
-    let entry = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
-    entry && with_trial(base, |trial| trial.join("cgroup.events").exists())
+fn can_create_groups(base: &Path) -> bool {
+    // Moving a process requires write access to the common ancestor of its old and new cgroups.
+    let can_enter = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
+    can_enter && with_probe_group(base, |probe| probe.join("cgroup.events").exists())
 }
 
-fn with_trial(base: &Path, look: impl FnOnce(&Path) -> bool) -> bool {
+fn with_probe_group(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {
     static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     let count = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    let trial = base.join(format!("remuda-trial-{}-{count}", std::process::id()));
-    if fs::create_dir(&trial).is_err() {
+    let probe = base.join(format!("remuda-trial-{}-{count}", std::process::id()));
+    if fs::create_dir(&probe).is_err() {
         return false;
     }
-    let found = look(&trial);
-    fs::remove_dir(&trial).is_ok() && found
+    let found = check(&probe);
+    fs::remove_dir(&probe).is_ok() && found
 }
 
-/// This process's group in v2, relative to the mount.
+/// Returns this process's v2 cgroup, relative to the mount point.
 pub(crate) fn own_group() -> Option<PathBuf> {
     group_of("self")
 }
 
-/// The same of another process, by its number.
+/// Returns the v2 cgroup of the process with this pid, relative to the mount point.
 pub(crate) fn group_of(process: impl std::fmt::Display) -> Option<PathBuf> {
     let text = kernel::text(format!("/proc/{process}/cgroup")).ok()?;
     let path = text.lines().find_map(|line| line.strip_prefix("0::"))?;
     let relative = path.trim_start_matches('/');
-    // A group outside this namespace reads as `/..`; it cannot be reached through the mount.
+    // A cgroup outside this namespace appears as `/..` and cannot be reached through the mount.
     (!relative.is_empty() && !relative.starts_with("..")).then(|| PathBuf::from(relative))
 }
 
-/// One group; it need not exist.
+/// A handle to a cgroup, which may not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cgroup {
     path: PathBuf,
 }
 
 impl Cgroup {
-    /// The group at `path`, a folder in a cgroup v2 mount.
+    /// Returns a handle to the cgroup at `path`, a directory in a cgroup v2 mount.
     pub fn at(path: PathBuf) -> Self {
         Self { path }
     }
 
-    /// Where it is.
+    /// Returns the path of the cgroup's directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A group inside this one.
+    /// Returns a handle to the child cgroup with this name.
     pub fn child(&self, name: &str) -> Self {
         Self { path: self.path.join(name) }
     }
 
-    /// Makes it, with those above it.
+    /// Creates the cgroup and any missing ancestors.
     pub fn create(&self) -> io::Result<()> {
         fs::create_dir_all(&self.path)
     }
 
-    /// Whether it exists.
+    /// Returns `true` if the cgroup exists.
     pub fn exists(&self) -> bool {
         self.path.is_dir()
     }
 
-    /// Moves this process into it, with all its threads.
+    /// Moves this process and all its threads into the cgroup.
     pub fn enter(&self) -> io::Result<()> {
         fs::write(self.path.join("cgroup.procs"), "0")
     }
 
-    /// Whether a process lives in it or below. Zombies do not count.
+    /// Returns `true` if the cgroup or a descendant contains a live process. Zombies do not count.
     pub fn populated(&self) -> io::Result<bool> {
         match kernel::text(self.path.join("cgroup.events")) {
             Ok(text) => Ok(text.lines().any(|line| line == "populated 1")),
@@ -181,10 +184,10 @@ impl Cgroup {
         }
     }
 
-    /// The processes in it and below.
+    /// Lists the processes in the cgroup and its descendants.
     pub fn processes(&self) -> io::Result<Vec<Pid>> {
         let mut found = Vec::new();
-        for group in self.with_groups_below()? {
+        for group in self.subtree()? {
             match kernel::text(group.join("cgroup.procs")) {
                 Ok(text) => found.extend(pids(&text)),
                 Err(error) if is_gone(&error) => {}
@@ -195,17 +198,17 @@ impl Cgroup {
         Ok(found)
     }
 
-    /// Kills everything in it and below, at once where `at_once` says that the kernel can.
-    pub fn kill(&self, at_once: bool) -> io::Result<()> {
-        if at_once {
+    /// Kills every process in the cgroup and its descendants. Set `has_kill_file` if the kernel supports `cgroup.kill`.
+    pub fn kill(&self, has_kill_file: bool) -> io::Result<()> {
+        if has_kill_file {
             self.thaw()?;
             match fs::write(self.path.join("cgroup.kill"), "1") {
-                // One by one, then.
+                // Threaded cgroups do not support `cgroup.kill`, so fall back to killing each process.
                 Err(error) if is_threaded(&error) => {}
                 killed => return ignore_gone(killed),
             }
         }
-        // Who is frozen forks no more, and can be killed all the same.
+        // Frozen processes cannot fork, but can still be killed.
         ignore_gone(fs::write(self.path.join("cgroup.freeze"), "1"))?;
         let killed = self.kill_one_by_one();
         self.thaw()?;
@@ -219,7 +222,8 @@ impl Cgroup {
                 break;
             }
             for pid in processes {
-                // The pid was just read from the group; one reused within these microseconds is the price of an old kernel.
+                // The pid was just read from the cgroup. On old kernels, the tiny risk that it has since been reused is
+                // unavoidable.
                 crate::os::process::kill_pid(pid);
             }
             std::thread::yield_now();
@@ -227,81 +231,81 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Lets a frozen group go on, so that it can hear signals.
+    /// Unfreezes the cgroup and its descendants, so that their processes can handle signals.
     pub fn thaw(&self) -> io::Result<()> {
-        for group in self.with_groups_below()? {
+        for group in self.subtree()? {
             ignore_gone(fs::write(group.join("cgroup.freeze"), "0"))?;
         }
         Ok(())
     }
 
-    /// Removes it and the groups below, innermost first and however many there are. Fails (busy) while a process is in one
-    /// of them; those without are gone then.
+    /// Removes the cgroup and all its descendants, innermost first. If one still contains a process, this removes the
+    /// empty ones and fails with `EBUSY`.
     pub fn remove(&self) -> io::Result<()> {
-        // Mostly there are no others, and no list is needed.
-        for name in MADE {
+        // Usually these are the only children, which avoids listing the directory.
+        for name in SUPERVISOR_SUBGROUPS {
             let _ = fs::remove_dir(self.path.join(name));
         }
         match fs::remove_dir(&self.path) {
-            Err(error) if !is_gone(&error) => self.remove_with_groups_below(),
+            Err(error) if !is_gone(&error) => self.remove_subtree(),
             _ => Ok(()),
         }
     }
 
-    fn remove_with_groups_below(&self) -> io::Result<()> {
+    fn remove_subtree(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let open = |above: &OwnedFd, name: &CStr| rustix::fs::openat(above, name, flags, Mode::empty());
-        let mut here = match rustix::fs::open(&self.path, flags, Mode::empty()) {
-            Ok(folder) => folder,
+        let mut current = match rustix::fs::open(&self.path, flags, Mode::empty()) {
+            Ok(directory) => directory,
             Err(error) => return ignore_gone(Err(error.into())),
         };
-        // Names on the way down, each with those in it that are busy. Only the innermost folder is open: paths as long as
-        // the nesting would not be accepted.
-        let mut way: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
-        let mut refused = None;
-        while let Some((name, busy)) = way.last() {
-            if let Some(inner) = group_in(&here, busy)? {
-                match open(&here, &inner) {
-                    Ok(folder) => {
-                        here = folder;
-                        way.push((inner, HashSet::new()));
+        // The path to the current cgroup, with each level's busy children. Walk by descriptor and keep only the
+        // innermost one open, because deeply nested paths would exceed the kernel's length limit.
+        let mut stack: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
+        let mut last_error = None;
+        while let Some((name, busy)) = stack.last() {
+            if let Some(inner) = next_child_group(&current, busy)? {
+                match open(&current, &inner) {
+                    Ok(directory) => {
+                        current = directory;
+                        stack.push((inner, HashSet::new()));
                     }
                     Err(Errno::NOENT | Errno::NODEV) => {}
                     Err(error) => return Err(error.into()),
                 }
                 continue;
             }
-            if way.len() == 1 {
+            if stack.len() == 1 {
                 break;
             }
             let name = name.clone();
-            way.pop();
-            here = open(&here, c"..")?;
-            match rustix::fs::unlinkat(&here, &name, AtFlags::REMOVEDIR) {
+            stack.pop();
+            current = open(&current, c"..")?;
+            match rustix::fs::unlinkat(&current, &name, AtFlags::REMOVEDIR) {
                 Ok(()) | Err(Errno::NOENT | Errno::NODEV) => {}
                 Err(error) => {
-                    refused = Some(error);
-                    let (_, busy) = way.last_mut().expect("the first is never popped");
+                    last_error = Some(error);
+                    let (_, busy) = stack.last_mut().expect("the first is never popped");
                     busy.insert(name);
                 }
             }
         }
-        drop(here);
-        match refused {
+        drop(current);
+        match last_error {
             None => ignore_gone(fs::remove_dir(&self.path)),
             Some(error) => Err(error.into()),
         }
     }
 
-    /// It and the groups below, outer ones first; empty if it is gone.
-    fn with_groups_below(&self) -> io::Result<Vec<PathBuf>> {
+    /// Lists the cgroup and its descendants, parents first. Returns an empty list if the cgroup does not exist.
+    fn subtree(&self) -> io::Result<Vec<PathBuf>> {
         let mut groups = Vec::new();
         if !self.exists() {
             return Ok(groups);
         }
         groups.push(self.path.clone());
         let mut next = 0;
-        while next < groups.len() && groups.len() < limits::GROUPS {
+        while next < groups.len() && groups.len() < limits::MAX_LISTED_GROUPS {
             let entries = match fs::read_dir(&groups[next]) {
                 Ok(entries) => entries,
                 Err(error) if is_gone(&error) => {
@@ -325,12 +329,12 @@ fn pids(text: &str) -> impl Iterator<Item = Pid> {
     text.lines().filter_map(|line| line.parse::<Pid>().ok()).filter(|pid| *pid > 0)
 }
 
-/// What the kernel says of a group that a job made threaded: that it holds threads, and processes are not to be had.
+/// Returns `true` for the error that a threaded cgroup gives for operations on whole processes.
 fn is_threaded(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
 }
 
-/// The processes whose threads are in a threaded group.
+/// Lists the processes that have threads in a threaded cgroup.
 fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
     let threads = match kernel::text(group.join("cgroup.threads")) {
         Ok(text) => text,
@@ -350,9 +354,9 @@ fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
     Ok(found)
 }
 
-/// A group in this one that is not among these.
-fn group_in(folder: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CString>> {
-    for entry in rustix::fs::Dir::read_from(folder)? {
+/// Returns the name of any child cgroup that is not in `busy`.
+fn next_child_group(directory: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CString>> {
+    for entry in rustix::fs::Dir::read_from(directory)? {
         let entry = match entry {
             Ok(entry) => entry,
             Err(Errno::NODEV | Errno::NOENT) => return Ok(None),
@@ -367,18 +371,18 @@ fn group_in(folder: &OwnedFd, busy: &HashSet<CString>) -> io::Result<Option<CStr
     Ok(None)
 }
 
-/// The groups directly below `base`, by name.
+/// Lists the names of the cgroups directly under `base`.
 pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(base) {
         Ok(entries) => entries,
         Err(error) if is_gone(&error) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let folders = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    let directories = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
-/// A group's files vanish with ENOENT before the lookup and with ENODEV after it.
+/// Returns `true` if the error means that the cgroup was removed: ENOENT before the file lookup, or ENODEV after it.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error())
 }
@@ -395,9 +399,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_that_is_not_there_is_empty() {
-        let folder = tempfile::tempdir().unwrap();
-        let group = Cgroup::at(folder.path().join("none"));
+    fn missing_cgroup_counts_as_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let group = Cgroup::at(directory.path().join("none"));
         assert!(!group.populated().unwrap());
         assert!(group.processes().unwrap().is_empty());
         group.kill(true).unwrap();
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_made_listed_and_removed() {
+    fn creates_lists_and_removes_cgroups() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -414,13 +418,13 @@ mod tests {
         let group = Cgroup::at(base.join(format!("remuda-test-{}", std::process::id())));
         group.child("a").child("b").create().unwrap();
         assert!(!group.populated().unwrap());
-        assert_eq!(group.with_groups_below().unwrap().len(), 3);
+        assert_eq!(group.subtree().unwrap().len(), 3);
         group.remove().unwrap();
         assert!(!group.exists());
     }
 
     #[test]
-    fn more_groups_than_are_listed_and_deeper_than_any_path_are_removed() {
+    fn removes_very_wide_and_very_deep_cgroup_trees() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -429,24 +433,25 @@ mod tests {
         let group = Cgroup::at(base.join(format!("remuda-deep-{}", std::process::id())));
         group.create().unwrap();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let mut here = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
-        // More than are listed at once.
-        for number in 0..limits::GROUPS + 10 {
-            rustix::fs::mkdirat(&here, format!("beside-{number}"), Mode::RWXU).unwrap();
+        let mut current = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
+        // Create more cgroups than one listing returns.
+        for number in 0..limits::MAX_LISTED_GROUPS + 10 {
+            rustix::fs::mkdirat(&current, format!("beside-{number}"), Mode::RWXU).unwrap();
         }
-        // A path of them would have ten times the length that is accepted. The kernel takes longer for each further level.
+        // The full path is ten times the length limit. Long names keep the depth low, because each level slows the
+        // kernel down.
         let name = "d".repeat(200);
         for _ in 0..200 {
-            rustix::fs::mkdirat(&here, &name, Mode::RWXU).unwrap();
-            here = rustix::fs::openat(&here, &name, flags, Mode::empty()).unwrap();
+            rustix::fs::mkdirat(&current, &name, Mode::RWXU).unwrap();
+            current = rustix::fs::openat(&current, &name, flags, Mode::empty()).unwrap();
         }
-        drop(here);
+        drop(current);
         group.remove().unwrap();
         assert!(!group.exists());
     }
 
     #[test]
-    fn jobs_are_beside_the_group_that_a_unit_has_for_its_process() {
+    fn finds_the_unit_of_a_delegated_subgroup() {
         let Some(base) = usable_base(None) else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
@@ -455,14 +460,14 @@ mod tests {
         let unit = Cgroup::at(base.join(format!("remuda-unit-{}", std::process::id())));
         let agent = unit.child("agent");
         agent.create().unwrap();
-        assert_eq!(unit_around(agent.path()), None);
+        assert_eq!(enclosing_unit(agent.path()), None);
         let delegate = |group: &Cgroup| {
             rustix::fs::setxattr(group.path(), "user.delegate", b"1", rustix::fs::XattrFlags::empty()).is_ok()
         };
         if delegate(&unit) {
-            assert_eq!(unit_around(agent.path()).as_deref(), Some(unit.path()));
+            assert_eq!(enclosing_unit(agent.path()).as_deref(), Some(unit.path()));
             assert!(delegate(&agent));
-            assert_eq!(unit_around(agent.path()), None, "it has all of its own group");
+            assert_eq!(enclosing_unit(agent.path()), None, "it has all of its own group");
         }
         unit.remove().unwrap();
     }

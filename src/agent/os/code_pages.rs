@@ -1,12 +1,10 @@
-//! The agent's own code in memory: what is not at work is given back.
+//! Periodically releases the agent's resident code pages.
 //!
-//! The agent is a part of a program that is also a replica and a command line, and starting leads through much of it. The
-//! kernel keeps such pages until another process needs memory, and on a worker's host that is the job. What is needed
-//! again is found in the kernel's cache of the file.
-//!
-//! Never here: data.
+//! The agent shares its binary with the replica and the CLI, and startup touches much of that code. The kernel keeps
+//! those pages resident until another process needs the memory, which on a worker's host is the job. Pages that are
+//! needed again are reloaded from the page cache.
 
-#![expect(unsafe_code, reason = "there is no safe call for it; see `give_back`")]
+#![expect(unsafe_code, reason = "there is no safe call for it; see `release`")]
 
 use std::io;
 use std::time::Duration;
@@ -15,15 +13,16 @@ use rustix::mm::Advice;
 
 use crate::os::kernel;
 
-/// Between two times. An agent at rest needs some hundred pages again each time, some milliseconds' work.
-const EVERY: Duration = Duration::from_secs(60);
+/// The time between releases. After each one, an idle agent spends a few milliseconds faulting a few hundred pages back
+/// in.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Gives back what is not at work, again and again, for as long as it is awaited.
+/// Releases the code pages periodically, until the future is dropped or a release fails.
 pub(crate) async fn release_always() {
-    let mut turns = tokio::time::interval(EVERY);
-    turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(RELEASE_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        turns.tick().await;
+        ticks.tick().await;
         if let Err(error) = release() {
             tracing::warn!(%error, "cannot release unused program code: the agent keeps some megabytes more in memory");
             return;
@@ -31,24 +30,25 @@ pub(crate) async fn release_always() {
     }
 }
 
-/// Gives back every page of code that came from a file.
+/// Releases every file-backed code page.
 fn release() -> io::Result<()> {
     for line in kernel::text("/proc/self/maps")?.lines() {
-        let Some((from, length)) = code_of_a_file(line) else { continue };
-        // SAFETY: the pages were read from a file and cannot be written here, so that the next access finds
-        // the same bytes. The mapping itself stays.
+        let Some((from, length)) = parse_code_mapping(line) else { continue };
+        // SAFETY: The pages are file-backed and read-only, so the next access sees the same bytes. The mapping itself
+        // stays in place.
         unsafe { rustix::mm::madvise(std::ptr::with_exposed_provenance_mut(from), length, Advice::LinuxDontNeed)? };
     }
     Ok(())
 }
 
-/// Where a mapping lies and how long it is, if it is code from a file: `from-until rights offset device inode path`.
-fn code_of_a_file(line: &str) -> Option<(usize, usize)> {
+/// Parses a line of `/proc/self/maps` (`start-end permissions offset device inode path`). Returns the address and
+/// length if the mapping is file-backed code.
+fn parse_code_mapping(line: &str) -> Option<(usize, usize)> {
     let mut fields = line.split_ascii_whitespace();
-    let (range, rights, inode) = (fields.next()?, fields.next()?, fields.nth(2)?);
+    let (range, permissions, inode) = (fields.next()?, fields.next()?, fields.nth(2)?);
     let (from, until) = range.split_once('-')?;
     let (from, until) = (usize::from_str_radix(from, 16).ok()?, usize::from_str_radix(until, 16).ok()?);
-    (rights == "r-xp" && inode != "0").then_some((from, until.checked_sub(from)?))
+    (permissions == "r-xp" && inode != "0").then_some((from, until.checked_sub(from)?))
 }
 
 #[cfg(test)]
@@ -56,23 +56,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_code_of_files_is_given_back() {
+    fn matches_only_file_backed_code() {
         let code = "7f10a000-7f10c000 r-xp 00002000 fe:00 4711 /usr/bin/remuda";
-        assert_eq!(code_of_a_file(code), Some((0x7f10_a000, 0x2000)));
+        assert_eq!(parse_code_mapping(code), Some((0x7f10_a000, 0x2000)));
         for other in ["rw-p 00002000 fe:00 4711 /usr/bin/remuda", "r--p 0 fe:00 4711 /x", "r-xp 0 00:00 0 [vdso]"] {
-            assert_eq!(code_of_a_file(&format!("7f10a000-7f10c000 {other}")), None);
+            assert_eq!(parse_code_mapping(&format!("7f10a000-7f10c000 {other}")), None);
         }
     }
 
     #[test]
-    fn it_takes_less_memory_and_works_on() {
+    fn releasing_code_reduces_resident_memory() {
         let code = || {
             let maps = kernel::text("/proc/self/smaps").unwrap();
             let mut of_code = false;
             let mut kilobytes = 0;
             for line in maps.lines() {
                 if line.split(' ').next().is_some_and(|range| range.contains('-')) {
-                    of_code = code_of_a_file(line).is_some();
+                    of_code = parse_code_mapping(line).is_some();
                 }
                 let resident = line.strip_prefix("Rss:").filter(|_| of_code);
                 kilobytes += resident.map_or(0, |size| size.trim_end_matches("kB").trim().parse::<u64>().unwrap());

@@ -1,13 +1,11 @@
-//! Which processes there are: a list that is complete, without reading each of them each time.
+//! Lists all processes on the host, without rereading each one on every scan.
 //!
-//! A list of /proc is read entry by entry, while processes come and go: one that forks and ends within a millisecond is
-//! gone when its entry is read, and its child was not there yet when the list was. So the list is made again until it shows
-//! no new process; only then is it complete.
+//! /proc is read entry by entry while processes start and exit. A process that forks and exits within a millisecond may
+//! be gone when its entry is read, while its child was too new to be listed. The listing is therefore repeated until it
+//! shows no new process, and only then is it complete.
 //!
-//! Most processes of a host live for long, and when they began does not change. The kernel's number of a process's folder in
-//! /proc is another for each process, and comes with the list: whoever is known by it need not be read again.
-//!
-//! Never here: what a process does.
+//! Most processes are long-lived, and their start times never change. Each process's directory in /proc has a unique
+//! inode number, which the listing provides for free, so a process already known by that number need not be read again.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::DirEntryExt;
@@ -19,52 +17,53 @@ use crate::os::process;
 use crate::os::process::{Id, Pid, Process};
 
 mod limits {
-    /// Listings of /proc in one look. A host that starts a thousand processes each second settles within a few.
-    pub(super) const LISTINGS: u32 = 24;
+    /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
+    /// needs only a few.
+    pub(super) const MAX_PASSES: u32 = 24;
 }
 
-/// What lasts of a process.
+/// The cached facts about a process that never change.
 #[derive(Debug, Clone, Copy)]
 struct KnownProcess {
-    /// The number of its folder in /proc.
-    folder: u64,
+    /// The inode number of the process's directory in /proc.
+    inode: u64,
     id: Id,
-    /// Whether it is a thread of the kernel.
+    /// Whether the process is a kernel thread.
     kernel: bool,
 }
 
-/// Those of the last lists.
-static KNOWN: Mutex<BTreeMap<Pid, KnownProcess>> = Mutex::new(BTreeMap::new());
+/// The processes seen in recent scans, by pid.
+static KNOWN_PROCESSES: Mutex<BTreeMap<Pid, KnownProcess>> = Mutex::new(BTreeMap::new());
 
-/// The processes of the host but kernel threads.
+/// The processes on the host, excluding kernel threads.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// Those that were read.
+    /// The processes that started at or after the requested time, with their details.
     pub processes: Vec<Process>,
-    /// Those that began before the time that was asked for.
+    /// The IDs of the processes that started before the requested time.
     pub older: Vec<Id>,
-    /// Whether the last listing showed no new process: then all that lived at that time are among them.
+    /// Whether the final pass found no new process, in which case every process alive at that moment is included.
     pub settled: bool,
 }
 
-/// Every process but kernel threads.
+/// Lists every process except kernel threads.
 pub(super) fn all() -> io::Result<Listing> {
     began_since(0)
 }
 
-/// The same, where those that began before this time are only named.
+/// Lists every process except kernel threads, returning only IDs for those that started before `time`.
 pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
-    for _ in 0..limits::LISTINGS {
-        let mut fresh = false;
+    for _ in 0..limits::MAX_PASSES {
+        let mut found_new = false;
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<Pid>().ok()) else { continue };
             if !seen.insert(pid) {
                 continue;
             }
-            fresh = true;
+            found_new = true;
             let known = known(pid, entry.ino());
             if let Some(known) = known.filter(|known| known.kernel || known.id.start < time) {
                 found.older.extend((!known.kernel).then_some(known.id));
@@ -72,24 +71,25 @@ pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
             }
             let Some(process) = process::read(pid)? else { continue };
             let (id, kernel) = (process.id, process.kernel);
-            KNOWN.lock().insert(pid, KnownProcess { folder: entry.ino(), id, kernel });
+            KNOWN_PROCESSES.lock().insert(pid, KnownProcess { inode: entry.ino(), id, kernel });
             if kernel {
                 continue;
             }
             if id.start < time { found.older.push(id) } else { found.processes.push(process) }
         }
-        found.settled = !fresh;
+        found.settled = !found_new;
         if found.settled {
             break;
         }
     }
-    KNOWN.lock().retain(|pid, _| seen.contains(pid));
+    KNOWN_PROCESSES.lock().retain(|pid, _| seen.contains(pid));
     Ok(found)
 }
 
-/// What is known of the process that has this folder. Where the kernel cannot give a folder its number it says 1.
-fn known(pid: Pid, folder: u64) -> Option<KnownProcess> {
-    KNOWN.lock().get(&pid).copied().filter(|known| known.folder == folder && folder > 1)
+/// Returns the cached entry for a process if its inode number still matches. The kernel reports inode 1 when it cannot
+/// assign a number.
+fn known(pid: Pid, inode: u64) -> Option<KnownProcess> {
+    KNOWN_PROCESSES.lock().get(&pid).copied().filter(|known| known.inode == inode && inode > 1)
 }
 
 #[cfg(test)]
@@ -99,11 +99,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_began_before_is_named_and_who_came_since_is_read() {
+    fn returns_ids_for_old_processes_and_details_for_new_ones() {
         let own = process::own().unwrap();
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
-        // The second list is made by what is known from the first.
+        // The second scan uses the entries cached by the first.
         for _ in 0..2 {
             let all = began_since(0).unwrap();
             assert!(all.older.is_empty());
@@ -120,16 +120,16 @@ mod tests {
     }
 
     #[test]
-    fn no_two_processes_have_a_folder_with_the_same_number() {
+    fn proc_inode_numbers_are_not_reused() {
         let mut numbers = HashSet::new();
         for _ in 0..20 {
             let mut child = Command::new("sleep").arg("60").spawn().unwrap();
             let name = child.id().to_string();
             let mut entries = fs::read_dir("/proc").unwrap().map(Result::unwrap);
-            let folder = entries.find(|entry| entry.file_name() == name.as_str()).unwrap().ino();
+            let inode = entries.find(|entry| entry.file_name() == name.as_str()).unwrap().ino();
             child.kill().unwrap();
             child.wait().unwrap();
-            assert!(folder > 1 && numbers.insert(folder), "{folder} was another one's");
+            assert!(inode > 1 && numbers.insert(inode), "{inode} was another one's");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! What a host's package manager has installed: dpkg or rpm.
+//! Queries the host's package manager (dpkg or rpm) for installed packages and their files.
 //!
-//! Each function takes the folder that is the system's `/`.
-//!
-//! Never here: installing anything, or taking the package manager's lock, which would make the operator's `apt-get` fail.
+//! The `system` parameter is the system's root directory. This module never takes the package manager's lock, since
+//! that would make an operator's `apt-get` fail.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsStr;
@@ -16,28 +15,28 @@ use rustix::process::{Flock, FlockType};
 
 use super::orphans;
 
-const DPKG: &str = "var/lib/dpkg/status";
-/// The files that change with every installation.
+const DPKG_STATUS_FILE: &str = "var/lib/dpkg/status";
+/// The package database files, which change with every installation.
 const DATABASES: [&str; 4] =
-    [DPKG, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
+    [DPKG_STATUS_FILE, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
 const LOCKS: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
 
-/// A text that changes when packages do.
+/// Returns a fingerprint that changes whenever the installed packages do.
 pub(crate) fn stamp(system: &Path) -> String {
     let found = DATABASES.iter().filter_map(|database| fs::metadata(system.join(database)).ok());
     found.map(|found| format!("{} {}.{};", found.len(), found.mtime(), found.mtime_nsec())).collect()
 }
 
-/// Whether packages are being installed at this moment.
-pub(crate) fn are_changing(system: &Path) -> bool {
+/// Returns `true` if a package manager currently holds its lock.
+pub(crate) fn is_installing(system: &Path) -> bool {
     let is_held =
         |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
     LOCKS.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
 }
 
-/// Each package with its version.
+/// Returns every installed package as `name version`.
 pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
-    let Ok(status) = fs::read(system.join(DPKG)) else {
+    let Ok(status) = fs::read(system.join(DPKG_STATUS_FILE)) else {
         let listed = rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
         return String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect();
     };
@@ -49,7 +48,7 @@ pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
     String::from_utf8_lossy(&status).split("\n\n").filter_map(package).collect()
 }
 
-/// The files and folders that packages own.
+/// The set of files and directories that belong to installed packages.
 #[derive(Debug, Default)]
 pub(crate) struct Owned(HashSet<PathBuf>);
 
@@ -60,29 +59,29 @@ impl Owned {
         let mut owned = HashSet::new();
         for list in lists.filter_map(|list| fs::read(list).ok()).chain([rpm(system, &["-qal"])]) {
             let paths = list.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"/"));
-            owned.extend(paths.map(|path| merged(Path::new(OsStr::from_bytes(path))).to_owned()));
+            owned.extend(paths.map(|path| strip_usr(Path::new(OsStr::from_bytes(path))).to_owned()));
         }
         Self(owned)
     }
 
-    /// `path`: without the first `/`.
+    /// Returns `true` if a package owns `path`, which must be given without its leading `/`.
     pub(crate) fn has(&self, path: &Path) -> bool {
-        self.0.contains(merged(path))
+        self.0.contains(strip_usr(path))
     }
 }
 
-/// Packages say `/bin/sh` of what lies in `/usr/bin`.
-fn merged(path: &Path) -> &Path {
+/// Strips a leading `usr`, because packages may list `/bin/sh` for a file that is in `/usr/bin`.
+fn strip_usr(path: &Path) -> &Path {
     path.strip_prefix("usr").unwrap_or(path)
 }
 
-/// What rpm prints; nothing where the system has none.
+/// Runs `rpm` and returns its standard output, which is empty if the system has no rpm database.
 fn rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
     if !DATABASES[1..].iter().any(|database| system.join(database).exists()) {
         return Vec::new();
     }
     let mut command = Command::new("rpm");
     command.arg("--root").arg(system).args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let ended = orphans::spawn(|| command.spawn(), |child| Some(child.id())).and_then(|rpm| rpm.wait_with_output());
-    ended.map(|ended| ended.stdout).unwrap_or_default()
+    let output = orphans::spawn(|| command.spawn(), |child| Some(child.id())).and_then(|rpm| rpm.wait_with_output());
+    output.map(|output| output.stdout).unwrap_or_default()
 }

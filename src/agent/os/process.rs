@@ -1,13 +1,14 @@
-//! Processes of this host as /proc shows them, and signals that cannot hit the wrong one.
+//! Inspects the host's processes through /proc, and signals them safely despite pid reuse.
 //!
-//! A pid says nothing lasting; a pid with its start time names one process until the next boot. Signals go through a pidfd
-//! that is opened first and whose start time is compared then, so that a pid reused in between is not hit.
+//! A pid can be reused, but a pid together with its start time identifies one process until the next boot. To send a
+//! signal, we open a pidfd first and then compare the start time, so that a new process with the same pid is never hit.
 //!
-//! Invariants
-//! * Kernel threads (by flag, not by name), this process and its ancestors are never signalled.
-//! * What cannot be read for lack of rights is counted, never taken for innocent in silence.
+//! # Invariants
 //!
-//! Never here: deciding which process is a leftover; see `processes::search`.
+//! * Kernel threads (identified by flag, not by name), this process and its ancestors are never signaled.
+//! * A process that cannot be read for lack of permission is counted, never silently assumed to be unrelated.
+//!
+//! `processes::search` decides which processes are a job's leftovers.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,69 +24,69 @@ use serde::{Deserialize, Serialize};
 use crate::os::listing::Listing;
 use crate::os::{kernel, listing};
 
-/// A process id, as the kernel prints it.
+/// A process ID, as it appears in /proc.
 pub type Pid = i32;
 
 mod limits {
-    /// What of a process's environment is read: as much as the kernel lets a process begin with. A process can say
-    /// afterwards that its environment is elsewhere, and of any length.
-    pub(super) const ENVIRONMENT: u64 = 6 << 20;
-    /// More than /proc has to say of one process in `stat`, and in `status` before the groups that it is in.
-    pub(super) const ABOUT: usize = 1024;
+    /// The maximum number of bytes to read of a process's environment, equal to the kernel's limit at exec. A limit is
+    /// needed because a process can later point its environment at memory of any size.
+    pub(super) const MAX_ENVIRONMENT_BYTES: u64 = 6 << 20;
+    /// The buffer size for a process's `stat` file, which also covers its `status` file up to the list of groups.
+    pub(super) const PROC_FILE_BYTES: usize = 1024;
 }
 
-/// Flag in /proc/pid/stat of a kernel thread (PF_KTHREAD).
+/// The flag in /proc/pid/stat that marks a kernel thread (PF_KTHREAD).
 const KERNEL_THREAD: u32 = 0x0020_0000;
 
-/// A process for as long as this boot lasts.
+/// Identifies a process uniquely within one boot, even if its pid is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Id {
-    /// Its pid.
+    /// The process's pid.
     pub pid: Pid,
-    /// When it started, in clock ticks since boot.
+    /// The process's start time, in clock ticks since boot.
     pub start: u64,
 }
 
-/// One process.
+/// A snapshot of one process, read from /proc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Process {
-    /// Which one.
+    /// The process's pid and start time.
     pub id: Id,
-    /// Its parent.
+    /// The pid of the parent process.
     pub parent: Pid,
-    /// Its process group.
+    /// The process group ID.
     pub group: Pid,
-    /// Its session.
+    /// The session ID.
     pub session: Pid,
-    /// Its name, at most 15 bytes, as it likes to be called.
+    /// The process's name, at most 15 bytes. A process can set this to anything.
     pub name: Vec<u8>,
-    /// Its state: `R`, `S`, `D`, `T`, `Z`, ...
+    /// The process's state letter, such as `R`, `S`, `D`, `T` or `Z`.
     pub state: u8,
-    /// Whether it is a thread of the kernel.
+    /// Whether the process is a kernel thread.
     pub kernel: bool,
 }
 
 impl Process {
-    /// Whether it can still do anything: a zombie cannot, it only waits for its parent.
+    /// Returns `true` unless the process is dead or a zombie.
     pub fn is_alive(&self) -> bool {
         !matches!(self.state, b'Z' | b'X' | b'x')
     }
 
-    /// `name(pid)` for evidence.
+    /// Formats the process as `name(pid)` for a receipt's evidence.
     pub fn shown(&self) -> String {
         format!("{}({})", self.name.escape_ascii(), self.id.pid)
     }
 }
 
-/// Gives an agent and its supervisors another boot than the host's, in a debug build: a restart of the host.
+/// The environment variable that overrides the boot ID in debug builds, so that tests can simulate a reboot.
 #[cfg(debug_assertions)]
-const BOOT: &str = "REMUDA_BOOT_ID";
+const BOOT_ID_VARIABLE: &str = "REMUDA_BOOT_ID";
 
-/// This boot's id.
+/// Returns the ID of the host's current boot.
 pub fn boot_id() -> io::Result<String> {
     #[cfg(debug_assertions)]
-    if let Ok(another) = std::env::var(BOOT) {
-        return Ok(another);
+    if let Ok(overridden) = std::env::var(BOOT_ID_VARIABLE) {
+        return Ok(overridden);
     }
     static ID: OnceLock<String> = OnceLock::new();
     if let Some(id) = ID.get() {
@@ -95,86 +96,87 @@ pub fn boot_id() -> io::Result<String> {
     Ok(ID.get_or_init(|| id).clone())
 }
 
-/// This process.
+/// Returns the ID of the current process.
 pub fn own() -> io::Result<Id> {
     read_own().map(|process| process.id)
 }
 
-/// This process's session; zero if it is unknown, as where the session was begun outside this pid namespace.
+/// Returns this process's session ID, or zero if it is unknown, as when the session leader is outside this pid
+/// namespace.
 pub fn session() -> Pid {
     read_own().map_or(0, |process| process.session)
 }
 
-/// This process's group; zero in the same cases.
+/// Returns this process's group ID, or zero if it is unknown, as when the group leader is outside this pid namespace.
 pub fn group() -> Pid {
     read_own().map_or(0, |process| process.group)
 }
 
-/// From /proc: `getsid` and `getpgrp` answer zero as well where the leader is outside this pid namespace, which `rustix` takes
-/// for impossible.
+/// Reads the current process from /proc. We avoid `getsid` and `getpgrp` because they return zero if the leader is
+/// outside this pid namespace, which `rustix` assumes is impossible.
 fn read_own() -> io::Result<Process> {
     let pid = rustix::process::getpid().as_raw_nonzero().get();
     read(pid)?.ok_or_else(|| io::Error::other("/proc does not show this process"))
 }
 
-/// The process with this pid, if there is one.
+/// Reads the process with this pid. Returns `None` if there is none.
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
-    match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::ABOUT]) {
+    match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::PROC_FILE_BYTES]) {
         Ok(stat) => Ok(parse(stat)),
         Err(error) if is_gone(&error) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Whether this very process still lives.
+/// Returns `true` if this exact process is still alive.
 pub fn is_alive(id: Id) -> bool {
     matches!(read(id.pid), Ok(Some(process)) if process.id == id && process.is_alive())
 }
 
-/// Every process but kernel threads.
+/// Lists every process except kernel threads.
 pub fn all() -> io::Result<Listing> {
     listing::all()
 }
 
-/// This process and those it descends from, without a list of all.
+/// Returns this process and its ancestors, without scanning all processes.
 pub fn ancestry() -> io::Result<Vec<Process>> {
-    let mut line: Vec<Process> = Vec::new();
+    let mut ancestors: Vec<Process> = Vec::new();
     let mut pid = rustix::process::getpid().as_raw_nonzero().get();
-    // A parent that ended meanwhile left its children to another process, which may be met twice.
+    // A parent that exits during the walk passes its children to another process, which we might otherwise visit twice.
     while pid > 0
-        && line.iter().all(|process| process.id.pid != pid)
+        && ancestors.iter().all(|process| process.id.pid != pid)
         && let Some(process) = read(pid)?
     {
         pid = process.parent;
-        line.push(process);
+        ancestors.push(process);
     }
-    Ok(line)
+    Ok(ancestors)
 }
 
-/// This process and those it descends from; they are never leftovers.
+/// Returns the pids of this process and its ancestors in `all`. These are never treated as a job's leftovers.
 pub fn ancestors_in(all: &[Process]) -> HashSet<Pid> {
     let parents: HashMap<Pid, Pid> = all.iter().map(|process| (process.id.pid, process.parent)).collect();
-    let mut line = HashSet::new();
+    let mut ancestors = HashSet::new();
     let mut pid = rustix::process::getpid().as_raw_nonzero().get();
-    while pid > 0 && line.insert(pid) {
+    while pid > 0 && ancestors.insert(pid) {
         pid = parents.get(&pid).copied().unwrap_or(0);
     }
-    line
+    ancestors
 }
 
-/// The descendants of `roots` among `all`, without the roots.
+/// Returns the descendants of `roots` among `all`, excluding the roots themselves.
 pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
     let mut children: HashMap<Pid, Vec<Id>> = HashMap::new();
     for process in all {
         children.entry(process.parent).or_default().push(process.id);
     }
     let living: HashSet<Id> = all.iter().map(|process| process.id).collect();
-    let mut open: Vec<Id> = roots.iter().copied().filter(|root| living.contains(root)).collect();
+    let mut pending: Vec<Id> = roots.iter().copied().filter(|root| living.contains(root)).collect();
     let mut found = HashSet::new();
-    while let Some(parent) = open.pop() {
+    while let Some(parent) = pending.pop() {
         for child in children.get(&parent.pid).into_iter().flatten() {
             if found.insert(*child) {
-                open.push(*child);
+                pending.push(*child);
             }
         }
     }
@@ -186,37 +188,38 @@ pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
 pub(crate) struct Environment(Vec<u8>);
 
 impl Environment {
-    /// That of this process; of one that is gone nothing.
+    /// Reads a process's initial environment, which is empty if the process no longer exists.
     pub(crate) fn of(pid: Pid) -> io::Result<Self> {
-        match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::ENVIRONMENT) {
+        match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::MAX_ENVIRONMENT_BYTES) {
             Ok(environment) => Ok(Self(environment)),
-            // A process that ends while it is read has no leftovers of its own.
+            // A process that exits while we read it is no longer a leftover.
             Err(error) if is_gone(&error) => Ok(Self::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// What follows `prefix` in the first entry that begins with it.
+    /// Returns the rest of the first `NAME=value` entry that starts with `prefix`.
     pub(crate) fn entry(&self, prefix: &[u8]) -> Option<&[u8]> {
         self.0.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(prefix))
     }
 }
 
-/// What follows `prefix` in the first entry that begins with it of the environment that a process was started with.
+/// Finds the first entry that starts with `prefix` in a process's initial environment, and returns the rest of it.
 pub fn environment_entry(pid: Pid, prefix: &[u8]) -> io::Result<Option<Vec<u8>>> {
     Ok(Environment::of(pid)?.entry(prefix).map(<[u8]>::to_vec))
 }
 
-/// A process's effective user, to whom the kernel gives its folder in /proc. None once it is gone. That costs a small part of
-/// [`users`].
+/// Returns a process's effective user ID, taken from the owner of its directory in /proc, or `None` if it no longer
+/// exists. This is much cheaper than [`users`].
 pub(crate) fn effective_user(pid: Pid) -> Option<u32> {
     let found = rustix::fs::statx(CWD, format!("/proc/{pid}"), AtFlags::empty(), StatxFlags::UID);
     found.ok().map(|found| found.stx_uid)
 }
 
-/// A process's user ids: real, effective, saved, of its file accesses. None once it is gone.
+/// Returns a process's real, effective, saved and filesystem user IDs. The list is empty if the process no longer
+/// exists.
 pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
-    match kernel::read_once(format!("/proc/{pid}/status"), &mut [0; limits::ABOUT]) {
+    match kernel::read_once(format!("/proc/{pid}/status"), &mut [0; limits::PROC_FILE_BYTES]) {
         Ok(status) => {
             let ids = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"Uid:"));
             let ids = std::str::from_utf8(ids.unwrap_or_default()).unwrap_or_default();
@@ -227,21 +230,24 @@ pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
     }
 }
 
-/// Whether one of a process's user ids is this one.
+/// Returns `true` if any of a process's user IDs is `uid`.
 pub fn has_user(pid: Pid, uid: u32) -> io::Result<bool> {
     Ok(users(pid)?.contains(&uid))
 }
 
-/// Whether no process has this user, not even a zombie. The kernel looks at all processes in one moment, which no list does,
-/// so one that forks meanwhile is not missed. False where the kernel does not say.
+/// Returns `true` if no process, not even a zombie, runs as this user. Returns `false` if the kernel cannot tell.
+///
+/// Unlike a scan of /proc, the kernel checks all processes atomically, so a process that is forking cannot be missed.
 pub fn is_unused_user(uid: u32) -> bool {
     rustix::process::getpriority_user(rustix::process::Uid::from_raw(uid)) == Err(rustix::io::Errno::SRCH)
 }
 
-/// What ties a process to a path below one of `roots`: `cwd`, `root`, `exe`, or a file that it has open for writing. An
-/// error when that may not be read.
+/// Returns how a process uses a path below one of `roots`: as its `cwd`, `root` or `exe`, or as an `fd` open for
+/// writing. Fails if its descriptors may not be read.
 pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
-    if let Some(what) = ["cwd", "root", "exe"].into_iter().find(|what| leads(&format!("/proc/{pid}/{what}"), roots)) {
+    if let Some(what) =
+        ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), roots))
+    {
         return Ok(Some(what));
     }
     let open = match fs::read_dir(format!("/proc/{pid}/fd")) {
@@ -250,21 +256,21 @@ pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
         Err(error) => return Err(error),
     };
     let numbers = open.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let mut held = numbers.filter(|fd| leads(&format!("/proc/{pid}/fd/{fd}"), roots));
+    let mut held = numbers.filter(|fd| link_points_below(&format!("/proc/{pid}/fd/{fd}"), roots));
     Ok(held.any(|fd| is_writable(pid, &fd)).then_some("fd"))
 }
 
-/// Whether a process works in a folder below one of `roots`.
-pub(crate) fn is_in(pid: Pid, roots: &[PathBuf]) -> bool {
-    leads(&format!("/proc/{pid}/cwd"), roots)
+/// Returns `true` if a process's working directory is below one of `roots`.
+pub(crate) fn has_cwd_below(pid: Pid, roots: &[PathBuf]) -> bool {
+    link_points_below(&format!("/proc/{pid}/cwd"), roots)
 }
 
-fn leads(link: &str, roots: &[PathBuf]) -> bool {
+fn link_points_below(link: &str, roots: &[PathBuf]) -> bool {
     fs::read_link(link).is_ok_and(|path| roots.iter().any(|root| path.starts_with(root)))
 }
 
-/// The files that a process is at work with: where it is, what it executes, what it has open for writing or shares as memory
-/// that it writes to. What may not be seen is left out.
+/// Returns the paths that a process is using: its working and root directories, its executable, files open for writing,
+/// and writable shared mappings. Paths that may not be read are omitted.
 pub fn holds(pid: Pid) -> Vec<PathBuf> {
     let mut held: Vec<PathBuf> =
         ["cwd", "root", "exe"].iter().filter_map(|what| fs::read_link(format!("/proc/{pid}/{what}")).ok()).collect();
@@ -272,13 +278,13 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
     let open =
         open.filter_map(|entry| Some((entry.file_name().into_string().ok()?, fs::read_link(entry.path()).ok()?)));
     held.extend(open.filter(|(fd, path)| path.is_absolute() && is_writable(pid, fd)).map(|(_, path)| path));
-    // Range, rights, offset, device, inode, and the path to the end of the line.
+    // Each line has the range, permissions, offset, device and inode, followed by the path.
     let maps = kernel::read(format!("/proc/{pid}/maps")).unwrap_or_default();
     for line in maps.split(|byte| *byte == b'\n').filter(|line| line.contains(&b'/')) {
         let shared = line
             .split(|byte| *byte == b' ')
             .nth(1)
-            .is_some_and(|rights| rights.starts_with(b"rw") && rights.ends_with(b"s"));
+            .is_some_and(|permissions| permissions.starts_with(b"rw") && permissions.ends_with(b"s"));
         if let (true, Some(start)) = (shared, line.iter().position(|byte| *byte == b'/')) {
             held.push(PathBuf::from(OsStr::from_bytes(&line[start..])));
         }
@@ -286,24 +292,25 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
     held
 }
 
-/// Whether descriptor `fd` is open for writing, by the access bits of its flags.
+/// Returns `true` if a process's descriptor `fd` is open for writing.
 fn is_writable(pid: Pid, fd: &str) -> bool {
     let Ok(info) = kernel::text(format!("/proc/{pid}/fdinfo/{fd}")) else { return false };
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok()).is_some_and(|flags| flags & 0o3 != 0)
 }
 
-/// Signals exactly this process. False: it is gone. `by_handle`: the kernel has pidfds.
-pub fn signal(id: Id, signal: Signal, by_handle: bool) -> io::Result<bool> {
+/// Sends a signal to this exact process. Returns `false` if it no longer exists. Set `use_pidfd` if the kernel supports
+/// pidfds.
+pub fn signal(id: Id, signal: Signal, use_pidfd: bool) -> io::Result<bool> {
     let Some(pid) = rustix::process::Pid::from_raw(id.pid) else { return Ok(false) };
-    let handle = match by_handle.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
+    let handle = match use_pidfd.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
         Some(Err(rustix::io::Errno::SRCH)) => return Ok(false),
-        // EINVAL: the pid became that of a thread which is no process.
+        // EINVAL means that the pid was reused for a thread that is not a group leader.
         Some(Err(rustix::io::Errno::INVAL)) => return Ok(false),
         Some(opened) => Some(opened?),
         None => None,
     };
-    // The handle holds on to whatever has the pid now; only then does comparing the start time prove anything.
+    // Compare the start time after opening, because the pidfd pins whichever process has the pid at that moment.
     match read(id.pid)? {
         Some(process) if process.id == id && !process.kernel => {}
         Some(_) | None => return Ok(false),
@@ -319,26 +326,31 @@ pub fn signal(id: Id, signal: Signal, by_handle: bool) -> io::Result<bool> {
     }
 }
 
-/// Kills a whole process group, forks under way included: the kernel lets no fork pass a signal to the group. Only for a
-/// group that a process was just seen in which is to be killed, in a session of that process's own lease.
+/// Kills a whole process group, including children that are being forked, since the kernel does not let a fork escape a
+/// group signal.
+///
+/// Use this only for the group of a process that was just seen and is to be killed, in a session that belongs to that
+/// process's lease.
 pub(crate) fn kill_group(group: Pid) {
-    // To the kernel group 1 is everybody.
+    // The kernel interprets group 1 as every process.
     let is_other = group > 1 && group != self::group();
     if let Some(other) = rustix::process::Pid::from_raw(group).filter(|_| is_other) {
         let _ = rustix::process::kill_process_group(other, Signal::KILL);
     }
 }
 
-/// Sends a signal to the process group of a child that was not reaped yet, so that its number is still its own. One that
-/// has no group yet, as at a terminal until it has begun its session, gets the signal alone.
+/// Signals the process group of a child that has not been reaped, so its pid cannot have been reused. If the child has
+/// no group yet, as with a terminal command that has not started its session, only the child is signaled.
 pub(crate) fn signal_group_of(child: rustix::process::Pid, signal: Signal) {
     if rustix::process::kill_process_group(child, signal) == Err(rustix::io::Errno::SRCH) {
         let _ = rustix::process::kill_process(child, signal);
     }
 }
 
-/// Kills a process, unless it is this one, and all that descend from it, with their process groups. Only for what has begun a
-/// session, as every job has. What was being forked may be left: whoever must be sure looks again.
+/// Kills `root` (unless it is this process), its descendants and their process groups.
+///
+/// `root` must have started its own session, as every job does. A child that was being forked may survive, so callers
+/// that need certainty must scan again.
 pub(crate) fn kill_tree(root: Id) -> io::Result<()> {
     let all = all()?.processes;
     let below = descendants(&all, &[root]);
@@ -346,25 +358,26 @@ pub(crate) fn kill_tree(root: Id) -> io::Result<()> {
     let is_below = |process: &&Process| process.id == root || below.contains(&process.id);
     for process in all.iter().filter(is_below).filter(|process| process.id.pid != own && process.is_alive()) {
         kill_group(process.group);
-        // Mostly it has gone with its group.
+        // Usually the process has already died with its group.
         let _ = signal(process.id, Signal::KILL, false);
     }
     Ok(())
 }
 
-/// Kills whatever has this pid now; only for pids just read from a group that is to be emptied.
+/// Kills whichever process has this pid. Use this only for a pid just read from a cgroup that is being emptied.
 pub(crate) fn kill_pid(pid: Pid) {
     if let Some(pid) = rustix::process::Pid::from_raw(pid) {
         let _ = rustix::process::kill_process(pid, Signal::KILL);
     }
 }
 
-/// /proc answers ENOENT before a process's end is complete and ESRCH during it.
+/// Returns `true` if an error from /proc means that the process is gone: ENOENT or, while it is exiting, ESRCH.
 fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
 }
 
-/// `pid (name) state ppid pgrp session tty tpgid flags ...`, the start time is field 22. The name may hold anything.
+/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
+/// The name may contain any bytes.
 fn parse(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;
@@ -397,11 +410,11 @@ mod tests {
     }
 
     #[test]
-    fn another_start_time_is_another_process() {
+    fn does_not_signal_a_process_with_a_different_start_time() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let id = read(child.id().try_into().unwrap()).unwrap().unwrap().id;
-        for by_handle in [true, false] {
-            assert!(!signal(Id { start: id.start + 1, ..id }, Signal::KILL, by_handle).unwrap());
+        for use_pidfd in [true, false] {
+            assert!(!signal(Id { start: id.start + 1, ..id }, Signal::KILL, use_pidfd).unwrap());
             assert!(is_alive(id));
         }
         assert!(signal(id, Signal::KILL, true).unwrap());
@@ -409,9 +422,9 @@ mod tests {
         assert!(!is_alive(id) && !signal(id, Signal::KILL, true).unwrap());
     }
 
-    /// As for an agent that `unshare` or `nsenter` started, without a session of its own.
+    /// Covers an agent that was started by `unshare` or `nsenter` and has no session of its own.
     #[test]
-    fn a_session_and_a_group_from_outside_the_namespace_are_none() {
+    fn session_and_group_are_zero_outside_the_pid_namespace() {
         const EXPECTED: &str = "REMUDA_TEST_SESSION";
         let own = rustix::process::getpid().as_raw_nonzero().get();
         match std::env::var(EXPECTED).as_deref() {
@@ -419,7 +432,7 @@ mod tests {
             Ok(_) => return assert_eq!((session(), group()), (own, own)),
             Err(_) => {}
         }
-        let name = "os::process::tests::a_session_and_a_group_from_outside_the_namespace_are_none";
+        let name = "os::process::tests::session_and_group_are_zero_outside_the_pid_namespace";
         for (expected, prefix) in
             [("own", &["setsid", "--wait"][..]), ("outside", &["unshare", "--pid", "--fork", "--mount-proc"])]
         {
@@ -435,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_ends_with_what_has_left_its_session() {
+    fn kill_tree_kills_descendants_in_other_sessions() {
         let script = "setsid sleep 60 & sleep 60 & wait";
         let mut root = Command::new("setsid").args(["sh", "-c", script]).spawn().unwrap();
         let id = read(root.id().try_into().unwrap()).unwrap().unwrap().id;
@@ -460,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_has_no_group_yet_hears_signals_all_the_same() {
+    fn signals_a_child_that_has_no_process_group_yet() {
         use std::os::unix::process::{CommandExt, ExitStatusExt};
         for has_group in [false, true] {
             let mut command = Command::new("sleep");
@@ -472,9 +485,9 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_nobodys_once_his_last_process_was_waited_for() {
+    fn user_is_unused_once_its_last_process_is_reaped() {
         use std::os::unix::process::CommandExt;
-        // Of the highest ids, which no range for people or programs reaches.
+        // Pick a uid near the maximum, far above the ranges for people and services.
         let uid = 4_294_000_000 + std::process::id() % 900_000;
         assert!(is_unused_user(uid));
         let Ok(mut child) = Command::new("sleep").arg("60").uid(uid).spawn() else {
@@ -491,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_be_anything() {
+    fn handles_non_utf8_process_names() {
         let folder = tempfile::tempdir().unwrap();
         let program = folder.path().join(OsStr::from_bytes(b"\xff\n"));
         crate::host::trial::copy_program("/bin/sleep", &program);
@@ -504,10 +517,10 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_and_the_line_are_seen() {
+    fn reads_environment_ancestry_and_open_files() {
         let mut child = Command::new("sleep").arg("60").env("REMUDA_TEST_MARK", "here/1").spawn().unwrap();
         let pid = child.id().try_into().unwrap();
-        // The environment is that of `sleep` only once the child has called exec.
+        // The child only has the new environment once it has called exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while environment_entry(pid, b"REMUDA_TEST_MARK=here/").unwrap().as_deref() != Some(b"1") {
             assert!(std::time::Instant::now() < deadline, "never seen");
@@ -519,8 +532,8 @@ mod tests {
         assert!(line.contains(&own().unwrap().pid) && !line.contains(&pid));
         assert!(descendants(&all, &[own().unwrap()]).iter().any(|id| id.pid == pid));
         assert!(all.iter().all(|process| !process.kernel));
-        let place = tempfile::tempdir().unwrap();
-        let path = fs::canonicalize(place.path()).unwrap().join("held");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = fs::canonicalize(temp_dir.path()).unwrap().join("held");
         let own = own().unwrap().pid;
         let writer = fs::File::create(&path).unwrap();
         assert!(holds(own).contains(&path));

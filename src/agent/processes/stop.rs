@@ -1,20 +1,22 @@
-//! Ending what leases started: TERM, grace, KILL, and nothing left.
+//! Stops the processes of leases: SIGTERM, a grace period, SIGKILL, and a check that none is left.
 //!
-//! First every lease of the scope is closed, so that nothing new begins. TERM (and CONT, for those that are stopped) goes
-//! to the job's processes, not to the supervisor, which is to record how the job ended; commands at a terminal get HUP before.
-//! What is left after the grace is killed, group by group where there are groups. The supervisor then ends by itself; if it
-//! does not, it is killed too. What else is in a fresh root is killed with its group, once the job has ended.
+//! Every lease in the scope is first closed, so that nothing new starts. SIGTERM (and SIGCONT, for stopped processes)
+//! goes to the job's processes but not to the supervisor, which must record how the job ended. Commands at a terminal
+//! get SIGHUP first. Whatever remains after the grace period is killed, by cgroup where possible. The supervisor should
+//! then exit by itself, and is killed if it does not. Other processes in a fresh root are killed with its cgroup once
+//! the job has ended.
 //!
 //! ```text
-//! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> groups removed ──> observed: none
+//! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> cgroups removed ──> observed: none
 //! ```
 //!
-//! Invariants
-//! * Each process gets TERM once, also one that appeared during the grace.
-//! * "Stopped" is said only of a scope that was looked at twice after the last signal, and had no living process. Where the jobs
-//!   had a user of their own, the second look is the kernel's answer that no process has that user.
+//! # Invariants
 //!
-//! Never here: strays that left the group and the tree; see `strays`.
+//! * Each process gets SIGTERM once, including one that appears during the grace period.
+//! * A scope only counts as stopped once two scans after the last signal have found no live process. If the jobs had a
+//!   dedicated user, the second scan is replaced by the kernel's confirmation that no process has that user.
+//!
+//! Processes that left both the cgroup and the process tree are handled in `strays`.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -38,40 +40,41 @@ use crate::{failpoint, supervisor};
 pub(super) mod limits {
     use std::time::Duration;
 
-    /// What a supervisor may take to record an end whose processes are gone: one sync.
-    pub(super) const RECORDING: Duration = Duration::from_millis(1500);
-    /// What a supervisor may take to take a job on, while it keeps the lease's folder locked.
-    pub(super) const CLAIMING: Duration = Duration::from_millis(1500);
-    /// What ending a lease may take beyond the grace.
-    pub(super) const AFTER_GRACE: Duration = Duration::from_secs(10);
-    /// Scans in a row that must find no process before the job counts as stopped: one scan may miss a process that forks.
-    pub(in super::super) const LOOKS: u32 = 2;
+    /// The time allowed for a supervisor to record a job's exit once its processes are gone, which takes one sync.
+    pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(1500);
+    /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
+    pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
+    /// The time allowed for stopping a lease, in addition to the grace period.
+    pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
+    /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
+    /// that is forking.
+    pub(in super::super) const REQUIRED_EMPTY_SCANS: u32 = 2;
 }
 
-/// Ends all leases of the scope. `ended` says at any time what was done so far.
-pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, ended: &mut Tally) -> Result<(), StepError> {
-    let mut stopping = Termination::new(scope, control, ended);
-    stopping.forbid()?;
-    let _mounts = stopping.hold_roots()?;
-    // Mostly the job is over when its lease is, and nobody is left to be asked.
-    let mut found = stopping.look()?;
+/// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
+pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+    let mut termination = Termination::new(scope, control, tally);
+    termination.forbid()?;
+    let _mounts = termination.hold_roots()?;
+    // Usually the job has exited before its lease ends, and there is nothing to signal.
+    let mut found = termination.scan()?;
     if !found.proves_empty() {
-        stopping.thaw_and_hang_up()?;
-        let left = stopping.ask(grace)?;
+        termination.thaw_and_hang_up()?;
+        let left = termination.terminate_gracefully(grace)?;
         failpoint::hit("agent.stop.after_term");
-        let left = stopping.kill(left)?;
+        let left = termination.kill(left)?;
         failpoint::hit("agent.stop.after_kill");
-        found = stopping.wait_for_supervisors(left)?;
+        found = termination.wait_for_supervisors(left)?;
     }
-    stopping.observe(found)
+    termination.verify_stopped(found)
 }
 
-/// Ends one lease's processes, without cleaning up after them. True: observed that none is left.
+/// Stops one lease's processes without cleaning up after them. Returns `true` if none was observed to be left.
 ///
-/// Nothing is started for the lease afterwards. To break it off, cancel the token and await it.
+/// Nothing can be started under the lease afterwards. To abort, cancel the token and await the future.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
     let scope = scope_of(lease)?;
-    let control = Control::new(grace + limits::AFTER_GRACE, cancel);
+    let control = Control::new(grace + limits::TIMEOUT_AFTER_GRACE, cancel);
     let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut Tally::default()));
     match stopped.await.map_err(io::Error::other)? {
         Ok(()) => Ok(true),
@@ -89,47 +92,48 @@ pub(crate) fn end_job_processes(
     lease: &LeasePaths,
     grace: Duration,
     control: &Control,
-    ended: &mut Tally,
+    tally: &mut Tally,
     has_next_command: impl Fn() -> bool,
 ) -> Result<(), StepError> {
     let scope = scope_of(lease)?;
-    let mut stopping = Termination::new(&scope, control, ended);
+    let mut termination = Termination::new(&scope, control, tally);
     let kill_at = Instant::now() + grace;
     let mut backoff = Backoff::new();
     let mut has_woken_job = false;
     loop {
-        let found = stopping.look()?;
+        let found = termination.scan()?;
         if (found.sure && found.processes.is_empty()) || has_next_command() {
             return Ok(());
         }
         if !std::mem::replace(&mut has_woken_job, true) {
-            stopping.thaw_and_hang_up()?;
+            termination.thaw_and_hang_up()?;
         }
         if Instant::now() < kill_at {
-            stopping.terminate_each(&found)?;
+            termination.terminate_each(&found)?;
         } else {
             // Killing the job's cgroup would take a fresh root down with it.
-            stopping.kill_each(&found)?;
+            termination.kill_each(&found)?;
         }
-        stopping.wait_for_processes(&found, &mut backoff)?;
+        termination.wait_for_processes(&found, &mut backoff)?;
     }
 }
 
-/// Returns the scope of one lease, including the root that was made ahead for it.
+/// Returns the scope of one lease, including the fresh root that was prepared for it in advance.
 fn scope_of(lease: &LeasePaths) -> io::Result<Scope> {
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
     let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
     Ok(Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
-/// Mount namespaces that are closed beside the return: to unmount takes as long as the job has touched files.
+/// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
+/// job touched, and should not delay the return.
 struct HeldMounts(Vec<File>);
 
 impl Drop for HeldMounts {
     fn drop(&mut self) {
         let held = std::mem::take(&mut self.0);
         if !held.is_empty() {
-            // Without a thread they are closed here.
+            // If the thread cannot be spawned, the namespaces are closed here instead.
             let _ = std::thread::Builder::new().spawn(move || drop(held));
         }
     }
@@ -138,18 +142,18 @@ impl Drop for HeldMounts {
 struct Termination<'a> {
     scope: &'a Scope,
     control: &'a Control,
-    ended: &'a mut Tally,
-    /// Those that got TERM.
+    tally: &'a mut Tally,
+    /// The processes that have been sent SIGTERM.
     terminated: HashSet<Id>,
-    /// Those that were killed, one by one or with their group.
+    /// The processes that have been killed, individually or with their cgroup.
     killed: HashSet<Id>,
-    /// Those that were found at all, supervisors left out.
-    met: HashSet<Id>,
+    /// Every process found so far, excluding supervisors.
+    seen: HashSet<Id>,
 }
 
 impl<'a> Termination<'a> {
-    fn new(scope: &'a Scope, control: &'a Control, ended: &'a mut Tally) -> Self {
-        Self { scope, control, ended, terminated: HashSet::new(), killed: HashSet::new(), met: HashSet::new() }
+    fn new(scope: &'a Scope, control: &'a Control, tally: &'a mut Tally) -> Self {
+        Self { scope, control, tally, terminated: HashSet::new(), killed: HashSet::new(), seen: HashSet::new() }
     }
 
     /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
@@ -176,25 +180,27 @@ impl<'a> Termination<'a> {
 
     fn kill_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
         for (process, proof) in &found.processes {
-            kill(self.scope, process, proof, &mut self.ended.evidence)?;
+            kill(self.scope, process, proof, &mut self.tally.evidence)?;
             if self.killed.insert(process.id) {
-                self.ended.evidence.note("killed", process.shown());
+                self.tally.evidence.note("killed", process.shown());
             }
         }
         Ok(())
     }
 
-    /// Closes the leases. Whoever keeps one of them locked is ended first: a job that sees its lease's folder, or a supervisor that
-    /// was stopped while it took a job on. That one may not be on record yet.
+    /// Closes the leases, so that no new command can start.
+    ///
+    /// If a lease stays locked, its processes are killed first. The lock holder may be a job that can see its lease's
+    /// directory, or a supervisor that was suspended while claiming a job and may have no record yet.
     fn forbid(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
-            let (until, mut backoff) = (Instant::now() + limits::CLAIMING, Backoff::new());
+            let (deadline, mut backoff) = (Instant::now() + limits::CLAIM_TIMEOUT, Backoff::new());
             let mut is_noted = false;
             while !supervisor::forbid(&lease)? {
-                if Instant::now() >= until {
+                if Instant::now() >= deadline {
                     if !std::mem::replace(&mut is_noted, true) {
-                        self.ended.evidence.note("kept-locked", format!("lease {epoch}"));
+                        self.tally.evidence.note("kept-locked", format!("lease {epoch}"));
                     }
                     let found = self.scope.everyone()?;
                     let left = self.kill(found)?;
@@ -206,14 +212,14 @@ impl<'a> Termination<'a> {
         Ok(())
     }
 
-    /// Keeps the mounts of the leases' fresh roots beyond their processes. Those that are being made are killed: a supervisor
-    /// may wait for them.
+    /// Holds the mount namespaces of the leases' fresh roots open, so that they outlive their processes. Kills roots
+    /// that are still being created, because a supervisor may be waiting for them.
     fn hold_roots(&self) -> io::Result<HeldMounts> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
-            let maker = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
-            match maker.map(|maker| (maker, Made::read(&lease.folder().join(ROOT)))) {
-                Some((maker, None)) => maker.kill(true)?,
+            let root_group = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
+            match root_group.map(|root_group| (root_group, Made::read(&lease.folder().join(ROOT)))) {
+                Some((root_group, None)) => root_group.kill(true)?,
                 Some((_, Some(made))) => {
                     held.0
                         .extend(made.living().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
@@ -224,13 +230,13 @@ impl<'a> Termination<'a> {
         Ok(held)
     }
 
-    /// TERM and CONT, and patience. Gives the last look, as the following ones do.
-    fn ask(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
-        let until = Instant::now() + grace;
+    /// Sends SIGTERM and SIGCONT, then waits up to `grace` for the processes to exit. Returns the last scan.
+    fn terminate_gracefully(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
+        let deadline = Instant::now() + grace;
         let mut backoff = Backoff::new();
         loop {
-            let found = self.look()?;
-            if (found.sure && found.processes.is_empty()) || Instant::now() >= until {
+            let found = self.scan()?;
+            if (found.sure && found.processes.is_empty()) || Instant::now() >= deadline {
                 return Ok(found);
             }
             self.terminate_each(&found)?;
@@ -238,118 +244,120 @@ impl<'a> Termination<'a> {
         }
     }
 
-    /// KILL until none of the job's processes is left.
+    /// Sends SIGKILL until none of the job's processes is left. Returns the last scan.
     fn kill(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
         loop {
             if found.sure && found.processes.is_empty() {
                 return Ok(found);
             }
             for group in self.scope.groups()? {
-                group.child("job").kill(at_once)?;
+                group.child("job").kill(has_kill_file)?;
             }
             self.kill_each(&found)?;
             self.wait_for_processes(&found, &mut backoff)?;
-            found = self.look()?;
+            found = self.scan()?;
         }
     }
 
-    /// A supervisor ends once it has no child; one that does not is killed with its group. Gives the last look.
+    /// Waits for the supervisors to exit, which they do once they have no children, and kills any that take too long.
+    /// Returns the last scan.
     fn wait_for_supervisors(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
-        let until = Instant::now() + limits::RECORDING;
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
+        let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         let mut backoff = Backoff::new();
         loop {
             if found.supervisors.is_empty() {
                 return Ok(found);
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 for group in self.scope.groups()? {
-                    group.kill(at_once)?;
+                    group.kill(has_kill_file)?;
                 }
                 for id in found.supervisors.iter().copied() {
                     if found.sure && found.processes.is_empty() {
-                        record_end_of(self.scope, id);
+                        record_finished(self.scope, id);
                     }
                     self.send(id, Signal::KILL)?;
-                    self.ended.evidence.count("supervisors-killed", 1);
+                    self.tally.evidence.count("supervisors-killed", 1);
                 }
             }
-            backoff.wait_for(&found.supervisors, self.by_handle(), self.control)?;
-            found = self.look()?;
+            backoff.wait_for(&found.supervisors, self.has_pidfd(), self.control)?;
+            found = self.scan()?;
         }
     }
 
-    /// The post-condition: groups empty and removed, no process descends from a supervisor. `found`: the look after the last signal.
-    fn observe(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
-        let at_once = self.scope.roots.host().capabilities().cgroup_kill;
+    /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `found` is the
+    /// scan made after the last signal.
+    fn verify_stopped(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
+        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
-        let mut looks = 0;
+        let mut empty_scans = 0;
         loop {
             let mut empty = found.proves_empty();
             for group in self.scope.groups()? {
                 if group.populated()? {
-                    group.kill(at_once)?;
+                    group.kill(has_kill_file)?;
                     empty = false;
                 } else if group.remove().is_err() {
-                    // A process entered between the two looks, or is not quite gone yet.
+                    // A process joined the cgroup after the check, or has not finished exiting.
                     empty = false;
                 }
             }
-            looks = match empty {
-                // Neither in a group nor elsewhere: nobody can have been missed.
-                true if found.user.is_some_and(process::is_unused_user) => limits::LOOKS,
-                true => looks + 1,
+            empty_scans = match empty {
+                // No process has the job's user, inside or outside the cgroups, so none can have been missed.
+                true if found.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
+                true => empty_scans + 1,
                 false => 0,
             };
-            if looks >= limits::LOOKS {
+            if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
                 return Ok(());
             }
             backoff.wait(self.control)?;
-            found = self.look()?;
+            found = self.scan()?;
         }
     }
 
-    /// Waits until the processes that were found have ended, but not for long: they may have started others.
+    /// Waits for the scanned processes to exit, but only briefly, because they may have started others.
     fn wait_for_processes(&self, found: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
         let ids: Vec<Id> = found.processes.iter().map(|(process, _)| process.id).collect();
-        backoff.wait_for(&ids, self.by_handle(), self.control)
+        backoff.wait_for(&ids, self.has_pidfd(), self.control)
     }
 
-    fn by_handle(&self) -> bool {
+    fn has_pidfd(&self) -> bool {
         self.scope.roots.host().capabilities().pidfd
     }
 
-    fn look(&mut self) -> Result<ProcessScan, StepError> {
+    fn scan(&mut self) -> Result<ProcessScan, StepError> {
         self.control.check()?;
         let found = self.scope.family()?;
-        self.met.extend(found.processes.iter().map(|(process, _)| process.id));
-        self.ended.left = found.processes.len() as u64 + found.supervisors.len() as u64;
-        self.ended.removed = (self.met.len() as u64).saturating_sub(found.processes.len() as u64);
+        self.seen.extend(found.processes.iter().map(|(process, _)| process.id));
+        self.tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
+        self.tally.removed = (self.seen.len() as u64).saturating_sub(found.processes.len() as u64);
         Ok(found)
     }
 
     fn send(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
-        send(self.scope, id, signal, &mut self.ended.evidence)
+        send(self.scope, id, signal, &mut self.tally.evidence)
     }
 }
 
-/// Kills a process; where it was gone before the signal came, what it may have forked meanwhile, by its process group.
+/// Kills a process. If it exited before the signal, kills its process group to catch any child that it forked.
 ///
-/// A lease's processes are in sessions of the lease's own, which no other process can enter, and so are their groups. That
-/// holds for those that come from the lease by descent, not for one that only has a file open in its folder.
+/// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
+/// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
 pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
-    let hit = send(scope, process.id, Signal::KILL, evidence)?;
+    let was_delivered = send(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
-    if !hit && by_descent && process.session > 1 && process.session != process::session() {
+    if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
         process::kill_group(process.group);
     }
     Ok(())
 }
 
-/// Records for a supervisor that is about to be killed that no process was left below it.
-pub(super) fn record_end_of(scope: &Scope, supervisor: Id) {
+/// Records, on behalf of a supervisor that is about to be killed, that it had no descendants left.
+pub(super) fn record_finished(scope: &Scope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
             finished::record_end(&execution.records());
@@ -357,7 +365,8 @@ pub(super) fn record_end_of(scope: &Scope, supervisor: Id) {
     }
 }
 
-/// Sends a signal; what must not be signalled is noted, not an error: the post-condition will tell.
+/// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the evidence, since the
+/// final check reports any survivor.
 pub(super) fn send(scope: &Scope, id: Id, signal: Signal, evidence: &mut Evidence) -> Result<bool, StepError> {
     match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
         Ok(sent) => Ok(sent),

@@ -1,20 +1,20 @@
-//! Who else was at work on the host while a job ran.
+//! Determines which other services and sessions were active on the host while a job ran.
 //!
-//! The kernel counts the processor time of each cgroup. One that has had none since before the job has done nothing: it left
-//! no file and ordered no container. That spares an idle `sshd` the suspicion, and a worker the doubt.
+//! The kernel accounts CPU time per cgroup. A cgroup that has used none since before the job cannot have left a file or
+//! started a container. An idle `sshd` is therefore ruled out, and the change can be attributed to the job with
+//! confidence.
 //!
-//! A service that has begun meanwhile may have ordered a container, unless it began because of the job: the job has brought
-//! it, or has asked for the container through it.
+//! A service that started during the job may have started a container, unless it started because of the job: the job
+//! installed it, or requested the container through it.
 //!
 //! ```text
-//!   before a job: units with their times ──> kept/activity ──┐
-//!   at its return:            units with their times ────────┴──> those that are new, or have had more
+//!   before a job: units and their CPU times ──> kept/activity ──┐
+//!   at its return:            units and their CPU times ────────┴──> units that are new or have used more
 //! ```
 //!
-//! Invariants
-//! * One of which nothing is known counts as having been at work.
+//! # Invariants
 //!
-//! Never here: which change a unit has caused.
+//! * A unit whose CPU time is unknown counts as active.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,51 +23,51 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::ended::EndedTime;
-use super::units::{Kind, Unit, UnitFolders, unit_of};
+use super::ended::ExitedCpuTime;
+use super::units::{Kind, Unit, UnitPaths, unit_of};
 use super::{daemons, unit_files};
 use crate::host::Roots;
 use crate::os::process::Pid;
 use crate::os::{process, record};
 
-/// Where systemd notes when timers have fired, also those whose services have ended.
-const FIRED: &str = "/var/lib/systemd/timers";
-/// Services by which hosts update their packages, with what unit files and scripts these bring.
-const UPDATES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
+/// The directory in which systemd records when each timer last fired, even if its service has since exited.
+const TIMER_STAMP_DIRECTORY: &str = "/var/lib/systemd/timers";
+/// The services that update a host's packages automatically, and may thereby install unit files and scripts.
+const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
 
-/// The host before a job.
+/// The CPU time used by each of the host's units before a job started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct CpuTimes {
     boot_id: String,
     used: BTreeMap<String, Option<u64>>,
-    ended: EndedTime,
-    /// When that was.
+    ended: ExitedCpuTime,
+    /// The time of the measurement.
     at: SystemTime,
 }
 
-/// The units of the host now, compared with what they were.
+/// The host's current units, together with their CPU times before the job.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     units: BTreeMap<String, Unit>,
-    ended: EndedTime,
+    ended: ExitedCpuTime,
     before: Option<CpuTimes>,
 }
 
-/// Notes the times of all units, for a job that is about to begin.
+/// Records the CPU times of all units before a job starts.
 pub(super) fn note(roots: &Roots) -> io::Result<()> {
     let now = Activity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
-    let noted = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
-    // Means nothing after the next boot.
-    record::write_unsynced(&path(roots), &noted)
+    let recorded = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
+    // The record is meaningless after a reboot, so it need not be synced.
+    record::write_unsynced(&path(roots), &recorded)
 }
 
-/// Whether a job has begun since the worker was last found clean.
+/// Returns `true` if a job has started since the worker was last found clean.
 pub(super) fn is_noted(roots: &Roots) -> io::Result<bool> {
     path(roots).try_exists()
 }
 
-/// Says that the worker was found clean.
+/// Deletes the recorded CPU times once the worker has been found clean.
 pub(super) fn forget(roots: &Roots) -> io::Result<()> {
     match fs::remove_file(path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -76,58 +76,59 @@ pub(super) fn forget(roots: &Roots) -> io::Result<()> {
 }
 
 impl Activity {
-    /// That since this worker's last job began.
+    /// Measures the host's activity since this worker's last job started.
     pub(super) fn since(roots: &Roots) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
-        // Of a damaged note nothing is known, as without one.
-        let noted = record::read::<CpuTimes>(&path(roots)).ok().flatten();
-        Ok(Self { before: noted.filter(|noted| noted.boot_id == boot_id), ..Self::now()? })
+        // Treat a corrupt record like a missing one.
+        let recorded = record::read::<CpuTimes>(&path(roots)).ok().flatten();
+        Ok(Self { before: recorded.filter(|recorded| recorded.boot_id == boot_id), ..Self::now()? })
     }
 
     fn now() -> io::Result<Self> {
-        let Some(places) = UnitFolders::of_host()? else { return Ok(Self::default()) };
-        Ok(Self { units: places.units()?, ended: places.ended(), before: None })
+        let Some(directories) = UnitPaths::of_host()? else { return Ok(Self::default()) };
+        Ok(Self { units: directories.units()?, ended: directories.ended(), before: None })
     }
 
-    /// What a job may have had started: containers, units without a lasting file, and services that were brought meanwhile.
-    pub(super) fn orders(&self) -> impl Iterator<Item = &String> {
-        let counts = move |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Ordered => true,
-            Kind::Service => self.was_brought(Path::new("/"), name),
+    /// Returns the units that a job may have started: containers, transient units, and services installed during the
+    /// job.
+    pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
+        let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
+            Kind::Requested => true,
+            Kind::Service => self.was_installed_during_job(Path::new("/"), name),
             Kind::Session => false,
         };
-        self.units.iter().filter(counts).map(|(name, _)| name)
+        self.units.iter().filter(is_candidate).map(|(name, _)| name)
     }
 
-    /// Who may have ordered this container or unit: people who are logged in and have run anything, and services that have
-    /// begun by themselves.
-    pub(super) fn may_have_ordered(&self, ordered: &str) -> Vec<String> {
-        self.may_have_ordered_below(Path::new("/"), ordered)
+    /// Returns who else may have started this container or unit: login sessions that ran anything, and services that
+    /// started on their own.
+    pub(super) fn possible_starters(&self, requested: &str) -> Vec<String> {
+        self.possible_starters_in(Path::new("/"), requested)
     }
 
-    /// The same where the host's folders are in `root`.
-    fn may_have_ordered_below(&self, root: &Path, ordered: &str) -> Vec<String> {
-        let may = |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Session => self.was_at_work(name, unit),
-            Kind::Service => self.has_begun(name) && !self.began_for_a_job(root, name, ordered),
-            Kind::Ordered => false,
+    /// Like [`Self::possible_starters`], for a host whose root directory is `root`.
+    fn possible_starters_in(&self, root: &Path, requested: &str) -> Vec<String> {
+        let is_suspect = |(name, unit): &(&String, &Unit)| match unit.kind {
+            Kind::Session => self.was_active(name, unit),
+            Kind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
+            Kind::Requested => false,
         };
-        self.units.iter().filter(may).map(|(name, _)| name.clone()).collect()
+        self.units.iter().filter(is_suspect).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether this unit is a service, which packages bring, and no container or unit that somebody has ordered.
+    /// Returns `true` if this unit is an installed service, rather than a session, container or transient unit.
     pub(super) fn is_service(&self, name: &str) -> bool {
         self.units.get(name).is_some_and(|unit| unit.kind == Kind::Service)
     }
 
-    /// The host's own updates that were at work: what packages have brought may be theirs.
+    /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
     pub(super) fn updates(&self) -> Vec<String> {
-        self.updates_noted_in(Path::new(FIRED))
+        self.updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
     }
 
-    fn updates_noted_in(&self, fired: &Path) -> Vec<String> {
+    fn updates_recorded_in(&self, fired: &Path) -> Vec<String> {
         let Some(before) = &self.before else { return Vec::new() };
-        let is_update = |name: &str| UPDATES.iter().any(|update| name.contains(update));
+        let is_update = |name: &str| UPDATE_SERVICES.iter().any(|update| name.contains(update));
         let has_fired = |entry: &fs::DirEntry| {
             entry.metadata().and_then(|found| found.modified()).is_ok_and(|fired| fired >= before.at)
         };
@@ -136,46 +137,48 @@ impl Activity {
         before.used.keys().cloned().chain(fired).filter(|name| is_update(name)).collect()
     }
 
-    /// Whether services or people's programs have ended since.
-    pub(super) fn has_ended_any(&self) -> bool {
+    /// Returns `true` if any service or user program has exited since the job started.
+    pub(super) fn has_any_exited(&self) -> bool {
         self.before.as_ref().is_some_and(|before| self.ended.is_more_than(before.ended))
     }
 
-    /// Whether this process is in a unit that has done nothing.
+    /// Returns `true` if this process is in a unit that was idle during the job, or that only acts on request.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
         let unit = unit_of(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
-        unit.is_some_and(|(name, unit)| works_for_others(name) || !self.was_at_work(name, unit))
+        unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))
     }
 
-    fn was_at_work(&self, name: &str, unit: &Unit) -> bool {
+    fn was_active(&self, name: &str, unit: &Unit) -> bool {
         let before = self.before.as_ref().and_then(|before| before.used.get(name)).copied().flatten();
         unit.used.is_none() || unit.used != before
     }
 
-    fn has_begun(&self, name: &str) -> bool {
+    fn started_during_job(&self, name: &str) -> bool {
         self.before.as_ref().is_some_and(|before| !before.used.contains_key(name))
     }
 
-    /// Whether a service has begun whose file was not there before either.
-    fn was_brought(&self, root: &Path, name: &str) -> bool {
+    /// Returns `true` if this service started during the job and its unit file is new too.
+    fn was_installed_during_job(&self, root: &Path, name: &str) -> bool {
         let service = name.rsplit('/').next().filter(|service| service.ends_with(".service"));
         let (Some(before), Some(service)) = (&self.before, service) else { return false };
         name.starts_with("system.slice/")
-            && !works_for_others(name)
-            && self.has_begun(name)
-            && unit_files::is_brought_since(root, service, before.at)
+            && !acts_only_on_request(name)
+            && self.started_during_job(name)
+            && unit_files::is_installed_since(root, service, before.at)
     }
 
-    /// Whether a service that has begun did so because of a job that has ordered something.
-    fn began_for_a_job(&self, root: &Path, name: &str, ordered: &str) -> bool {
+    /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
+    fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
-        works_for_others(name) || daemons::only_obeys(root, name, ordered, before.at) || self.was_brought(root, name)
+        acts_only_on_request(name)
+            || daemons::started_on_request(root, name, requested, before.at)
+            || self.was_installed_during_job(root, name)
     }
 }
 
-/// Services of systemd itself do as they are told, and leave nothing; so do those that keep locks and logs of virtual
-/// machines.
-fn works_for_others(unit: &str) -> bool {
+/// Returns `true` for services that only act on request and leave nothing behind: systemd's own, and libvirt's lock and
+/// log daemons.
+fn acts_only_on_request(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
 
@@ -185,30 +188,31 @@ fn path(roots: &Roots) -> PathBuf {
 
 #[cfg(test)]
 impl Activity {
-    /// On a host where others have done nothing since a job began just now, or where a service has `ended`.
-    pub(super) fn in_a_test(ended: bool) -> Self {
+    /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
+    /// is set.
+    pub(super) fn for_test(ended: bool) -> Self {
         let before = CpuTimes {
             boot_id: String::new(),
             used: BTreeMap::new(),
-            ended: EndedTime::default(),
+            ended: ExitedCpuTime::default(),
             at: SystemTime::now(),
         };
-        let ended = if ended { EndedTime::in_a_test(1) } else { EndedTime::default() };
+        let ended = if ended { ExitedCpuTime::for_test(1) } else { ExitedCpuTime::default() };
         Self { units: BTreeMap::new(), ended, before: Some(before) }
     }
 
-    /// The same where somebody has begun to work in this session.
-    pub(super) fn with_session_in_a_test(name: &str) -> Self {
+    /// Returns the activity of an otherwise idle host with one new, active login session.
+    pub(super) fn with_session_for_test(name: &str) -> Self {
         let session = Unit { kind: Kind::Session, used: Some(1) };
-        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::in_a_test(false) }
+        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test(false) }
     }
 
-    /// The same where the host updates its packages, beside this service and this container.
-    pub(super) fn amid_an_update_in_a_test(service: &str, container: &str) -> Self {
-        let units = [(service, Kind::Service), (container, Kind::Ordered)];
+    /// Returns the activity of a host that is updating its packages and running this service and this container.
+    pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
+        let units = [(service, Kind::Service), (container, Kind::Requested)];
         let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
-        let idle = Self::in_a_test(false);
-        // One that has begun by itself might have ordered the container.
+        let idle = Self::for_test(false);
+        // List the service as already running, because a newly started one could have started the container.
         let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
         let before = idle.before.map(|before| CpuTimes { used: used.into(), ..before });
         Self { units: units.into(), before, ..Self::default() }
@@ -229,31 +233,31 @@ mod tests {
         units.iter().map(|(name, kind, used)| ((*name).to_owned(), unit(*kind, *used))).collect()
     }
 
-    /// With what had been used before a job that began at the end of the last minute.
+    /// Builds an activity from the current units and their CPU times before a job that started a minute ago.
     fn activity(now: &[(&str, Kind, u64)], before: &[(&str, u64)]) -> Activity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
-        let before = CpuTimes { boot_id: String::new(), used, ended: EndedTime::default(), at };
-        Activity { units: units(now), before: Some(before), ended: EndedTime::default() }
+        let before = CpuTimes { boot_id: String::new(), used, ended: ExitedCpuTime::default(), at };
+        Activity { units: units(now), before: Some(before), ended: ExitedCpuTime::default() }
     }
 
     #[test]
-    fn who_has_done_nothing_is_not_suspected() {
+    fn idle_units_are_not_suspected() {
         let now = [
             ("ssh.service", Kind::Service, 5),
             ("backup.service", Kind::Service, 7),
             ("session-1.scope", Kind::Session, 9),
             ("session-2.scope", Kind::Session, 9),
-            ("docker/1", Kind::Ordered, 1),
+            ("docker/1", Kind::Requested, 1),
         ];
         let activity = activity(&now, &[("ssh.service", 5), ("session-1.scope", 9), ("session-2.scope", 8)]);
-        assert_eq!(activity.may_have_ordered("docker/1"), ["backup.service", "session-2.scope"]);
-        assert!(!activity.was_at_work("ssh.service", &activity.units["ssh.service"]));
+        assert_eq!(activity.possible_starters("docker/1"), ["backup.service", "session-2.scope"]);
+        assert!(!activity.was_active("ssh.service", &activity.units["ssh.service"]));
         let unknown = Activity { before: None, ..activity };
-        assert_eq!(unknown.may_have_ordered("docker/1"), ["session-1.scope", "session-2.scope"]);
+        assert_eq!(unknown.possible_starters("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
-    /// A host with systemd, on which these files were made just now.
+    /// Creates the root directory of a systemd host that contains these newly created files.
     fn host(files: &[&str]) -> tempfile::TempDir {
         let host = tempfile::tempdir().unwrap();
         for file in files.iter().chain(&["run/systemd/system/x"]) {
@@ -264,14 +268,14 @@ mod tests {
     }
 
     #[test]
-    fn a_docker_that_the_job_has_started_is_not_who_ordered_its_containers() {
+    fn docker_started_by_the_job_is_not_blamed_for_its_containers() {
         let id = "0123456789abcdef".repeat(4);
         let container = format!("system.slice/docker-{id}.scope");
         let now = [
             ("system.slice/docker.service", Kind::Service, 5),
             ("system.slice/containerd.service", Kind::Service, 5),
             ("system.slice/systemd-machined.service", Kind::Service, 5),
-            (&container[..], Kind::Ordered, 5),
+            (&container[..], Kind::Requested, 5),
         ];
         let begun = activity(&now, &[]);
         let docker = "usr/lib/systemd/system/docker.service";
@@ -279,45 +283,46 @@ mod tests {
         if fs::metadata(host.path()).unwrap().created().is_err() {
             return crate::host::trial::skip("the filesystem does not say when a folder was made");
         }
-        assert_eq!(begun.may_have_ordered_below(host.path(), &container), [""; 0]);
-        // Docker itself starts containers again that were there before.
+        assert_eq!(begun.possible_starters_in(host.path(), &container), [""; 0]);
+        // Docker restarts existing containers on its own.
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = begun.before.clone().map(|before| CpuTimes { at: later, ..before });
         let restarted = Activity { before, ..begun };
         let services = ["system.slice/containerd.service", "system.slice/docker.service"];
         fs::write(host.path().join("usr/lib/systemd/system/containerd.service"), "").unwrap();
-        assert_eq!(restarted.may_have_ordered_below(host.path(), &container), services);
+        assert_eq!(restarted.possible_starters_in(host.path(), &container), services);
     }
 
     #[test]
-    fn a_service_that_was_brought_during_the_job_is_an_order_and_no_orderer() {
+    fn service_installed_during_the_job_is_not_a_possible_starter() {
         let now = [("system.slice/new.service", Kind::Service, 5), ("system.slice/old.service", Kind::Service, 5)];
         let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
         let running = activity(&now, &[("system.slice/old.service", 5)]);
-        let brought = |activity: &Activity| now.map(|(name, ..)| activity.was_brought(host.path(), name));
-        assert_eq!(brought(&running), [true, false], "what ran before is the host's, also after an update");
-        assert_eq!(running.may_have_ordered_below(host.path(), "docker/1"), [""; 0]);
-        assert_eq!(brought(&Activity { before: None, ..running }), [false; 2]);
+        let installed =
+            |activity: &Activity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
+        assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
+        assert_eq!(running.possible_starters_in(host.path(), "docker/1"), [""; 0]);
+        assert_eq!(installed(&Activity { before: None, ..running }), [false; 2]);
     }
 
     #[test]
-    fn updates_of_the_host_are_known_by_their_timers() {
+    fn detects_host_updates_by_their_timers() {
         let fired = tempfile::tempdir().unwrap();
         for timer in ["stamp-apt-daily-upgrade.timer", "stamp-logrotate.timer"] {
             fs::write(fired.path().join(timer), "").unwrap();
         }
         let idle = activity(&[], &[("system.slice/cron.service", 1)]);
-        assert_eq!(idle.updates_noted_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
+        assert_eq!(idle.updates_recorded_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = idle.before.map(|before| CpuTimes { at: later, ..before });
         let idle = Activity { before, ..Activity::default() };
-        assert_eq!(idle.updates_noted_in(fired.path()), [""; 0], "it was over when the job began");
+        assert_eq!(idle.updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
         let busy = activity(&[], &[("system.slice/dnf-automatic.service", 1)]);
-        assert_eq!(busy.updates_noted_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
+        assert_eq!(busy.updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
     }
 
     #[test]
-    fn what_runs_shows_up_and_what_sleeps_does_not() {
+    fn records_and_forgets_activity() {
         let bench = crate::host::trial::Bench::plain(&["cgroup"]);
         assert!(!is_noted(&bench.roots).unwrap());
         note(&bench.roots).unwrap();

@@ -1,28 +1,27 @@
-//! Decides which worker's job caused a change on the host, where jobs have the agent's user.
+//! Decides which worker's job caused a change on the host, when jobs run as the agent's user.
 //!
-//! No process of the worker's jobs is left when this runs. So a file that is open, or a segment that is attached, belongs to
-//! the process that uses it. What no process uses was made by the job's user while the job ran, and is the job's, unless
-//! others may have made it as well:
+//! None of the worker's job processes is left when this runs, so an open file or an attached segment belongs to the
+//! process that uses it. Anything unused was created by the job's user during the job, and is attributed to the job
+//! unless someone else could have created it too:
 //!
-//! * the job of another worker of this agent, which answers for it at its own return;
-//! * of temporary files, any program that ran under the agent's user, also one that has ended: people's programs and the
-//!   host's services leave such files all the time, and would take every worker out of use;
-//! * of containers and units, people who are logged in, and services that have begun meanwhile by themselves;
-//! * of services, unit files and scripts for cron, the host's own updates, which bring them with packages.
+//! * Anything may come from another worker's job, which is checked at its own return.
+//! * Temporary files may come from any program that ran as the agent's user, even one that has exited. User programs
+//!   and host services leave such files constantly, and blaming jobs for them would take every worker out of service.
+//! * Containers and units may come from logged-in users, or from services that started on their own during the job.
+//! * Services, unit files and cron scripts may come from the host's automatic package updates.
 //!
 //! ```text
-//!   in use                                                   of a living process, and in order
+//!   in use by a live process                                 ignored
 //!   another worker's lease is open                           unattributed
-//!   temporary, and others were at work                       unattributed
-//!   a container or unit, and others may have ordered it      unattributed
+//!   a temporary file, and others were active                 unattributed
+//!   a container or unit that others may have started         unattributed
 //!   a service, unit file or timer, and the host was updated  unattributed
 //!   anything else                                            residue
 //! ```
 //!
-//! Invariants
-//! * What was made while only one worker had a lease is never unattributed because of another worker.
+//! # Invariants
 //!
-//! Never here: what is new.
+//! * A change made while only one worker had a lease is never left unattributed because of another worker.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashSet};
@@ -36,156 +35,157 @@ use super::{daemons, ipc_objects, listeners, shared_folders, snapshot};
 use crate::host::Roots;
 use crate::os::{mounts, process};
 
-/// What differs, by whether it is the worker's.
+/// Changes on the host, divided by whether this worker's jobs are responsible.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attribution {
-    /// Its jobs made this.
+    /// The changes that this worker's jobs made.
     pub(crate) residue: Vec<Difference>,
-    /// Its jobs may have made this, and so may others.
+    /// The changes that either this worker's jobs or someone else may have made.
     pub(crate) unattributed: Vec<Difference>,
-    /// Whether other workers of this agent may have made some of it.
+    /// Whether another of this agent's workers may have made some of the changes.
     pub(crate) shared: bool,
-    /// Who else may have ordered the containers and units among the unattributed, or brought the files.
+    /// The other units that may have started the unattributed containers and units, or installed the files.
     pub(crate) others: Vec<String>,
 }
 
-/// What the host was before a worker's job; none where that is not known.
-type Known = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
+/// A function that returns the host's snapshot from before a worker's job, or `None` if there is none.
+type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
-/// Separates the worker's changes from those that may be another's.
-pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, known: Known) -> io::Result<Attribution> {
-    // Where it cannot be read, no service counts as idle, and none as having ordered anything.
+/// Separates the changes that this worker's jobs made from those that someone else may have made.
+pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, baseline_of: BaselineLookup) -> io::Result<Attribution> {
+    // If the activity cannot be read, no service counts as idle or as having started anything.
     let activity = || Activity::since(roots).unwrap_or_default();
     let has_programs = |activity: &Activity| user_has_other_programs(roots, activity).unwrap_or(false);
-    attribute_amid(roots, found, known, activity, has_programs)
+    attribute_with(roots, found, baseline_of, activity, has_programs)
 }
 
-/// The same amid this `activity`. `has_programs`: whether others' programs that may leave temporary files run now. Both
-/// are asked only where it matters.
-fn attribute_amid(
+/// Like [`attribute`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
+/// that may leave temporary files are running. Both are only called when needed.
+fn attribute_with(
     roots: &Roots,
     found: Vec<Difference>,
-    known: Known,
+    baseline_of: BaselineLookup,
     activity: impl FnOnce() -> Activity,
     has_programs: impl FnOnce(&Activity) -> bool,
 ) -> io::Result<Attribution> {
-    let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_anothers);
+    let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_external);
     if doubtful.is_empty() {
         return Ok(Attribution { residue, ..Attribution::default() });
     }
-    let used = used(&doubtful)?;
-    let rivals = rivals(roots, known)?;
+    let in_use = in_use(&doubtful)?;
+    let busy_workers = busy_workers(roots, baseline_of)?;
     let activity = LazyCell::new(activity);
-    let crowded = LazyCell::new(|| activity.has_ended_any() || has_programs(&activity));
+    let others_were_active = LazyCell::new(|| activity.has_any_exited() || has_programs(&activity));
     let (mut unattributed, mut others) = (Vec::new(), BTreeSet::new());
-    for difference in doubtful.into_iter().filter(|difference| !used.contains(&difference.thing)) {
+    for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
             snapshot::UNITS if activity.is_service(&difference.thing) => {
-                [activity.may_have_ordered(&difference.thing), activity.updates()].concat()
+                [activity.possible_starters(&difference.thing), activity.updates()].concat()
             }
-            snapshot::UNITS => activity.may_have_ordered(&difference.thing),
+            snapshot::UNITS => activity.possible_starters(&difference.thing),
             snapshot::UNIT_FILES | snapshot::TIMERS | snapshot::SCHEDULES => activity.updates(),
             _ => Vec::new(),
         };
-        let anothers = rivals.iter().any(|rival| rival.may_have_made(&difference))
+        let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_made(&difference))
             || difference.subject == snapshot::USERS
-            || (difference.subject == snapshot::TEMPORARY && *crowded)
+            || (difference.subject == snapshot::TEMPORARY && *others_were_active)
             || !suspects.is_empty();
         others.extend(suspects);
-        if anothers { unattributed.push(difference) } else { residue.push(difference) }
+        if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
     let left =
-        residue.iter().chain(&unattributed).any(|left| left.may_be_anothers() && left.subject != snapshot::USERS);
+        residue.iter().chain(&unattributed).any(|left| left.may_be_external() && left.subject != snapshot::USERS);
     let shared = left && !roots.host().others(roots.worker())?.is_empty();
     Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
 
-/// Another worker of this agent whose job is not cleaned up after yet.
-struct Rival {
+/// Another of this agent's workers whose job has not been cleaned up yet.
+struct BusyWorker {
     roots: Roots,
-    /// What was there before its job.
+    /// The host's snapshot from before that worker's job.
     before: Option<HostSnapshot>,
 }
 
-impl Rival {
+impl BusyWorker {
     fn may_have_made(&self, difference: &Difference) -> bool {
-        let can = !difference.is_unit() || daemons::may_order(&self.roots, &difference.thing);
+        let can = !difference.is_unit() || daemons::could_have_started(&self.roots, &difference.thing);
         can && !self.before.as_ref().is_some_and(|before| before.has(difference))
     }
 }
 
-fn rivals(roots: &Roots, known: Known) -> io::Result<Vec<Rival>> {
-    let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::may_ask);
-    // Its lease's folder goes before it is asked in turn, so that of two who return together one has to answer.
+fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
+    let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::can_use_daemon);
+    // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
+    // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
-    open.map(|roots| Ok(Rival { before: known(&roots)?, roots })).collect()
+    open.map(|roots| Ok(BusyWorker { before: baseline_of(&roots)?, roots })).collect()
 }
 
-/// Of these things, those that a process is using.
-fn used(found: &[Difference]) -> io::Result<HashSet<String>> {
-    let of = |subjects: &[&str]| {
+/// Returns the items among these changes that a live process is using.
+fn in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
+    let items_of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
         chosen.map(|difference| difference.thing.clone()).collect::<Vec<_>>()
     };
-    let mut used = HashSet::new();
-    if !of(&[snapshot::OBJECTS]).is_empty() {
+    let mut in_use = HashSet::new();
+    if !items_of(&[snapshot::OBJECTS]).is_empty() {
         let attached = ipc_objects::of_kind("shm")?.into_iter().filter(|object| object.attached);
-        used.extend(attached.map(|object| object.shown()));
+        in_use.extend(attached.map(|object| object.shown()));
     }
-    let files = of(&[snapshot::MEMORY, snapshot::TEMPORARY]);
+    let files = items_of(&[snapshot::MEMORY, snapshot::TEMPORARY]);
     if files.is_empty() {
-        return Ok(used);
+        return Ok(in_use);
     }
     let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real(&thing), thing)).collect();
-    let mut take = |target: &Path| {
+    let mut mark_in_use = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
-        // Sockets have the path by which they were bound, open files their real one.
-        let names = |path: &Path, thing: &str| {
+        // Sockets are listed by the path they were bound to, and open files by their real path.
+        let covers = |path: &Path, thing: &str| {
             target.starts_with(path) || target.starts_with(shared_folders::without_owner(thing))
         };
-        let inside = files.iter().filter(|(path, thing)| names(path, thing));
-        used.extend(inside.map(|(_, thing)| thing.clone()));
+        let inside = files.iter().filter(|(path, thing)| covers(path, thing));
+        in_use.extend(inside.map(|(_, thing)| thing.clone()));
     };
     for listener in listeners::all()? {
         if let Some(path) = listener.shown.strip_prefix("unix /") {
-            take(&Path::new("/").join(path));
+            mark_in_use(&Path::new("/").join(path));
         }
     }
     for process in process::all()?.processes.iter().filter(|process| process.is_alive()) {
-        process::holds(process.id.pid).iter().for_each(|held| take(held));
+        process::holds(process.id.pid).iter().for_each(|held| mark_in_use(held));
     }
-    Ok(used)
+    Ok(in_use)
 }
 
-/// Whether another program that runs may have left temporary files here under the agent's user, beside the agent and its
-/// jobs: one that has the host's places for such files, and has worked since the job began.
+/// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
+/// Such a program shares the host's temporary directories and has been active since the job started.
 fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
-    let line = process::ancestors_in(&all);
+    let ancestors = process::ancestors_in(&all);
     let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let own = program(Path::new("/proc/self/exe"));
-    // Other workers' jobs answer for themselves.
+    // Other workers' jobs are checked at their own returns.
     let mark = roots.mark_of_any();
     let is_job = |pid: process::Pid| matches!(process::environment_entry(pid, &mark), Ok(Some(_)));
     Ok(all.iter().any(|process| {
         let pid = process.id.pid;
         process.is_alive()
-            && !line.contains(&pid)
+            && !ancestors.contains(&pid)
             && process::has_user(pid, me).unwrap_or(false)
             && program(Path::new(&format!("/proc/{pid}/exe"))) != own
             && !is_job(pid)
             && !activity.was_idle(pid)
-            && shares_temporary(pid)
+            && shares_temp_directory(pid)
     }))
 }
 
-/// Whether a process has one of the host's places for temporary files. Services may have such places of their own.
-fn shares_temporary(pid: process::Pid) -> bool {
-    let place = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
+/// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
+fn shares_temp_directory(pid: process::Pid) -> bool {
+    let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     shared_folders::TEMPORARY.iter().any(|shared| {
-        let (own, theirs) = (place(Path::new(shared)), place(Path::new(&format!("/proc/{pid}/root{shared}"))));
-        // One whose places may not be seen may have the host's.
+        let (own, theirs) = (file_id(Path::new(shared)), file_id(Path::new(&format!("/proc/{pid}/root{shared}"))));
+        // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
     })
 }
@@ -199,73 +199,81 @@ mod tests {
     use crate::residue::baseline;
 
     #[test]
-    fn what_somebody_has_open_is_his_also_where_the_place_is_a_link() {
-        let place = tempfile::tempdir().unwrap();
-        let disk = fs::canonicalize(place.path()).unwrap().join("disk");
+    fn detects_open_files_in_a_symlinked_temp_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let disk = fs::canonicalize(temp_dir.path()).unwrap().join("disk");
         fs::create_dir(&disk).unwrap();
-        symlink(&disk, place.path().join("tmp")).unwrap();
+        symlink(&disk, temp_dir.path().join("tmp")).unwrap();
         let _open = fs::File::create(disk.join("open")).unwrap();
         fs::write(disk.join("left"), "").unwrap();
-        let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&place.path().join("tmp").join(name)), 0);
+        let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
         let found = ["open", "left"].map(|name| difference(snapshot::TEMPORARY, thing(name)));
-        assert_eq!(used(&found).unwrap(), HashSet::from([thing("open")]));
+        assert_eq!(in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }
 
     #[test]
-    fn places_for_temporary_files_are_shared_unless_they_are_a_services_own() {
-        assert!(shares_temporary(rustix::process::getpid().as_raw_nonzero().get()));
+    fn own_process_shares_the_host_temp_directory() {
+        assert!(shares_temp_directory(rustix::process::getpid().as_raw_nonzero().get()));
     }
 
     fn difference(subject: &str, thing: impl Into<String>) -> Difference {
         Difference { subject: subject.to_owned(), thing: thing.into() }
     }
 
-    /// Who is blamed for one thing on a host where others were at work like this, and nobody's program runs.
-    fn judged(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
-        attribute_amid(roots, vec![found], baseline::known_around, || activity, |_| false).unwrap()
+    /// Attributes one change on a host with the given activity and no other running programs.
+    fn attribute_one(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
+        attribute_with(roots, vec![found], baseline::stored_host_snapshot, || activity, |_| false).unwrap()
     }
 
     #[test]
-    fn a_new_container_is_the_jobs_unless_others_may_have_ordered_it() {
+    fn blames_job_for_new_container_unless_others_could_have_started_it() {
         let bench = Bench::plain(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
-        let judged = |activity| judged(&bench.roots, difference(snapshot::UNITS, ordered), activity);
-        assert_eq!(judged(Activity::in_a_test(false)).residue.len(), 1);
+        let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS, ordered), activity);
+        assert_eq!(attribute_one(Activity::for_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
-        let found = judged(Activity::with_session_in_a_test(people));
+        let found = attribute_one(Activity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
-        crate::supervisor::lease_with_folders_in_a_test(&other.lease(7), &[]);
-        let found = judged(Activity::in_a_test(false));
+        crate::supervisor::write_spec_for_test(&other.lease(7), &[]);
+        let found = attribute_one(Activity::for_test(false));
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }
 
     #[test]
-    fn an_update_of_the_host_brings_services_and_orders_no_containers() {
+    fn host_update_explains_new_services_but_not_containers() {
         let bench = Bench::plain(&["cgroup"]);
         let (service, container) = ("system.slice/new.service", "docker/1");
-        let judged = |subject: &str, thing: &str| {
-            judged(&bench.roots, difference(subject, thing), Activity::amid_an_update_in_a_test(service, container))
+        let attribute_one = |subject: &str, thing: &str| {
+            attribute_one(
+                &bench.roots,
+                difference(subject, thing),
+                Activity::during_update_for_test(service, container),
+            )
         };
         for (subject, thing) in
             [(snapshot::UNIT_FILES, "/etc/systemd/system/new.service 0"), (snapshot::UNITS, service)]
         {
-            let found = judged(subject, thing);
+            let found = attribute_one(subject, thing);
             assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
         }
-        assert_eq!(judged(snapshot::UNITS, container).residue.len(), 1);
+        assert_eq!(attribute_one(snapshot::UNITS, container).residue.len(), 1);
     }
 
     #[test]
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = Bench::plain(&["cgroup"]);
         let left = || difference(snapshot::TEMPORARY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
-        assert_eq!(judged(&bench.roots, left(), Activity::in_a_test(false)).residue, [left()], "nobody else was there");
-        let found = judged(&bench.roots, left(), Activity::in_a_test(true));
+        assert_eq!(
+            attribute_one(&bench.roots, left(), Activity::for_test(false)).residue,
+            [left()],
+            "nobody else was there"
+        );
+        let found = attribute_one(&bench.roots, left(), Activity::for_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
-        // Nobody but the job has a reason to leave these.
+        // Only a job has a reason to leave these behind.
         for subject in [snapshot::MEMORY, snapshot::UNIT_FILES] {
-            let found = judged(&bench.roots, difference(subject, "/x of 0"), Activity::in_a_test(true));
+            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), Activity::for_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
         }
     }

@@ -1,18 +1,18 @@
-//! What was there when a worker was last clean, and what is there beyond it.
+//! Records a worker's state when it was last clean (its *baseline*), and finds anything left beyond that (*residue*).
 //!
-//! What belongs to the worker is in it: processes by group and mark, the entries of its own folders and of the pool's
-//! further ones, the mounts below. The host's other processes, users and folders come and go for reasons of their own, and
-//! are no residue, unless a step of the plan looks at them (see `snapshot`).
+//! The baseline covers what belongs to the worker: its processes (by cgroup and mark), the entries of its own
+//! directories and the pool's extra ones, and the mounts below them. The host's other processes, users and directories
+//! change for unrelated reasons, and only count as residue if a step of the plan checks them (see `snapshot`).
 //!
-//! Mounts at and in the further folders are counted once more before each job: the worker is clean then, so they are the
-//! operator's. Only what is there beyond that afterwards is a job's. Where jobs have the agent's user, the same goes for
-//! what that user has on the host.
+//! Mounts at or below the extra directories are counted again before each job. The worker is clean at that point, so
+//! they belong to the operator, and only additional ones are the job's. If jobs run as the agent's user, the same
+//! applies to everything that user has on the host.
 //!
-//! Invariants
-//! * A baseline is taken over only from a comparison without residue, after a plan that answers for every kind of it.
-//! * No mount in the worker's own folder is ever the operator's.
+//! # Invariants
 //!
-//! Never here: removing anything.
+//! * A new baseline is only adopted from a comparison that found no residue, after a plan that covers every kind of
+//!   residue.
+//! * A mount in the worker's own directory is never treated as the operator's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -38,56 +38,57 @@ use crate::residue::snapshot::HostSnapshot;
 use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 
 mod limits {
-    /// Names kept of one folder; a cache that a hook fills may be large, and one that is larger is compared in part.
-    pub(super) const NAMES: usize = 10_000;
-    /// Examples of residue.
-    pub(super) const EXAMPLES: usize = 6;
+    /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
+    /// is only partly compared.
+    pub(super) const MAX_NAMES: usize = 10_000;
+    /// The maximum number of residue examples to report.
+    pub(super) const MAX_EXAMPLES: usize = 6;
 }
 
-/// A worker's belongings at one time.
+/// A snapshot of a worker's processes, mounts and files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Baseline {
     processes: BTreeSet<String>,
-    /// Mounts by point; see [`mounts::stacks`].
+    /// The number of mounts at each mount point. See [`mounts::stacks`].
     #[serde(default)]
     mounted: Stacks,
-    /// The further folders that were looked at: nothing is known of mounts in others.
+    /// The extra directories that were inspected. Nothing is known about mounts in any others.
     #[serde(default)]
     covered: BTreeSet<String>,
-    /// What these folders themselves are, by the same names.
+    /// The metadata of the worker's own and extra directories, under the same keys as their entries.
     #[serde(default)]
     tops: AttributesByFolder,
-    /// Entries by folder: the worker's own parts by name, the further ones by path.
+    /// The entries of each directory. The worker's own directories are keyed by name, and extra directories by path.
     folders: BTreeMap<String, BTreeSet<String>>,
-    /// What of the host a plan's steps looked at; none where none did.
+    /// The snapshot of the rest of the host, or `None` if no step of the plan checked it.
     #[serde(default)]
     around: Option<HostSnapshot>,
 }
 
-/// What is there beyond a baseline.
+/// The leftovers found by comparing a worker with its baseline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Residue {
-    /// How many things.
+    /// The number of leftover items.
     pub count: u64,
-    /// Some of them.
+    /// Descriptions of the first few leftover items.
     pub examples: Vec<String>,
-    /// Whether other workers of this agent may have left something of what was found.
+    /// Whether another of this agent's workers may be responsible for some of the leftovers.
     pub shared: bool,
 }
 
-/// Which kinds of residue a plan's steps answer for.
+/// The kinds of residue that a cleaning plan's steps are responsible for removing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanCoverage {
     processes: bool,
     mounts: bool,
     files: bool,
     temporaries: bool,
-    further: bool,
+    extra: bool,
 }
 
 impl PlanCoverage {
-    /// By the kinds of its steps. Hooks may fill a further folder on purpose, so a plan with a hook does not answer for
-    /// those.
+    /// Derives the coverage from a plan's steps. A plan with a hook does not cover the extra directories, since the
+    /// hook may fill them on purpose.
     pub fn by(plan: &CleaningPlan) -> Self {
         let has = |kind: Kind| plan.steps.iter().any(|step| step.kind() == kind);
         Self {
@@ -95,57 +96,60 @@ impl PlanCoverage {
             mounts: has(Kind::Mounts),
             files: has(Kind::Files) || has(Kind::Reset),
             temporaries: has(Kind::Temp) || has(Kind::Reset),
-            further: (has(Kind::Temp) || has(Kind::Reset)) && !has(Kind::Hook),
+            extra: (has(Kind::Temp) || has(Kind::Reset)) && !has(Kind::Hook),
         }
     }
 
-    /// Whether what is left after such a plan is what a clean worker has.
-    fn is_whole(self) -> bool {
+    /// Returns `true` if the plan cleans everything, so that whatever remains can become the new baseline.
+    fn is_complete(self) -> bool {
         self.processes && self.mounts && self.files && self.temporaries
     }
 }
 
-/// The parts of a worker's folder whose entries count, with the rest of the worker's folder as an empty name.
-const PARTS: [&str; 4] = ["", "leases", "aside", "tmp"];
+/// The subdirectories of a worker's directory whose entries are compared. The empty name is the worker's directory
+/// itself.
+const COMPARED_DIRECTORIES: [&str; 4] = ["", "leases", "aside", "tmp"];
 
-/// The worker's own folders, which stay, by the names that they have among the tops.
-const OWN: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
+/// The worker's own directories whose metadata is recorded and restored. The empty name is the worker's directory
+/// itself.
+const OWN_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
-    /// Looks at what belongs to the worker up to token `run`.
-    pub fn take(roots: &Roots, run: u64, folders: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
+    /// Takes a snapshot of the worker, covering leases and cleaning runs up to the token `run`.
+    pub fn take(roots: &Roots, run: u64, directories: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
         let scope = Scope { roots: roots.clone(), tokens: 0..=run };
-        // After the step against processes only commands of the plan were run, each of which ends with a search of its own.
+        // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
+        // own search.
         let found = if coverage.processes { scope.anyone_again() } else { scope.everyone() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
-        let mut mounted = mounts::at_or_below(folders)?;
+        let mut mounted = mounts::at_or_below(directories)?;
         mounted.extend(mounts::below(&[roots.folder()])?);
         let mut listed = BTreeMap::new();
-        for part in PARTS {
+        for part in COMPARED_DIRECTORIES {
             listed.insert(part.to_owned(), names(&roots.folder().join(part))?);
         }
-        // What waits there to be deleted is out of every job's reach.
-        if let (Some(names), Ok(folder)) = (listed.get_mut("aside"), File::open(roots.aside())) {
+        // Ignore entries that are awaiting deletion, since no job can reach them.
+        if let (Some(names), Ok(directory)) = (listed.get_mut("aside"), File::open(roots.aside())) {
             names.retain(|name: &String| {
                 let name = CString::new(name.as_str());
-                !name.is_ok_and(|name| aside::is_closed(roots.host(), folder.as_fd(), &name))
+                !name.is_ok_and(|name| aside::is_closed(roots.host(), directory.as_fd(), &name))
             });
         }
-        for folder in folders {
-            listed.insert(mounts::shown(folder), names(folder)?);
+        for directory in directories {
+            listed.insert(mounts::shown(directory), names(directory)?);
         }
-        let covered = folders.iter().map(|folder| mounts::shown(folder)).collect();
+        let covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
         Ok(Self {
             processes: processes.collect(),
             mounted: mounts::stacks(&mounted),
             covered,
-            tops: look_at_tops(roots, folders)?,
+            tops: read_directory_attributes(roots, directories)?,
             folders: listed,
             around: None,
         })
     }
 
-    /// What is here and not in `before`, as far as it is answered for.
+    /// Returns the items in this snapshot that are not in `before`, for the kinds of residue that the plan covers.
     pub fn beyond(&self, before: &Self, coverage: PlanCoverage) -> Residue {
         let mut residue = Residue::default();
         if coverage.processes {
@@ -159,25 +163,26 @@ impl Baseline {
             );
         }
         if coverage.temporaries {
-            // One that nothing was noted of may be as it likes.
+            // Only directories whose metadata was recorded earlier are compared.
             let changed =
                 before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.is_still(was)));
-            let there = |name: &String| self.covered.contains(name) || OWN.contains(&name.as_str());
-            residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| there(name)));
+            let is_inspected = |name: &String| self.covered.contains(name) || OWN_DIRECTORIES.contains(&name.as_str());
+            residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }
         let none = BTreeSet::new();
-        for (folder, names) in &self.folders {
-            let counts = match folder.as_str() {
+        for (directory, names) in &self.folders {
+            let is_covered = match directory.as_str() {
                 "" | "leases" | "aside" => coverage.files,
                 "tmp" => coverage.temporaries,
-                _ => coverage.further,
+                _ => coverage.extra,
             };
-            if counts {
-                let listed = before.folders.get(folder).unwrap_or(&none);
-                // A folder on the way to an operator's mount cannot go.
-                let leads =
-                    |name: &String| before.mounted.keys().any(|point| leads_to(&Path::new(folder).join(name), point));
-                residue.add(folder, names.difference(listed).filter(|name| !leads(name)));
+            if is_covered {
+                let listed = before.folders.get(directory).unwrap_or(&none);
+                // A directory that contains an operator's mount cannot be removed.
+                let has_operator_mount = |name: &String| {
+                    before.mounted.keys().any(|point| contains_mount_point(&Path::new(directory).join(name), point))
+                };
+                residue.add(directory, names.difference(listed).filter(|name| !has_operator_mount(name)));
             }
         }
         residue
@@ -188,28 +193,30 @@ impl Residue {
     fn add<'a>(&mut self, what: &str, found: impl Iterator<Item = &'a String>) {
         for name in found {
             self.count += 1;
-            if self.examples.len() < limits::EXAMPLES {
+            if self.examples.len() < limits::MAX_EXAMPLES {
                 self.examples.push(format!("{what} {name}"));
             }
         }
     }
 }
 
-fn leads_to(path: &Path, point: &str) -> bool {
+fn contains_mount_point(path: &Path, point: &str) -> bool {
     Path::new(point).starts_with(path)
 }
 
-/// Takes the mounts at and in the further folders as the operator's, what the job's user has on the host as others', and
-/// notes what the folders that stay are. Only for a clean worker: before its job begins.
-pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()> {
+/// Updates the baseline before a job starts. The worker must be clean.
+///
+/// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
+/// the host, and records the metadata of the directories that cleaning keeps.
+pub(crate) fn before_a_job(roots: &Roots, directories: &[PathBuf]) -> io::Result<()> {
     let file = roots.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
     let mut now = before.clone().unwrap_or_else(pristine);
-    now.mounted = mounts::stacks(&mounts::at_or_below(folders)?);
-    now.covered = folders.iter().map(|folder| mounts::shown(folder)).collect();
-    now.tops = look_at_tops(roots, folders)?;
+    now.mounted = mounts::stacks(&mounts::at_or_below(directories)?);
+    now.covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
+    now.tops = read_directory_attributes(roots, directories)?;
     oom::pass_over(roots)?;
-    if daemons::may_ask(roots) {
+    if daemons::can_use_daemon(roots) {
         let around = HostSnapshot::look(roots, &SnapshotScope::subjects(), Reach::of_jobs(roots))?;
         now.around.get_or_insert_default().renew(around);
         activity::note(roots)?;
@@ -221,40 +228,40 @@ pub(crate) fn before_a_job(roots: &Roots, folders: &[PathBuf]) -> io::Result<()>
     record::write(&file, &now)
 }
 
-/// What the worker's own folders and the further ones are, each where there is one.
-fn look_at_tops(roots: &Roots, folders: &[PathBuf]) -> io::Result<AttributesByFolder> {
-    let own = OWN.iter().map(|part| ((*part).to_owned(), own_folder(roots, part)));
-    let further = folders.iter().map(|folder| (mounts::shown(folder), folder.clone()));
+/// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
+fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByFolder> {
+    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+    let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
     let mut found = AttributesByFolder::new();
-    for (name, folder) in own.chain(further) {
-        found.extend(attributes::look(&folder)?.map(|top| (name, top)));
+    for (name, directory) in own.chain(extra) {
+        found.extend(attributes::look(&directory)?.map(|top| (name, top)));
     }
     Ok(found)
 }
 
-/// What the worker's own folders and the further ones were before the last job, as far as that was noted, with where each
-/// is.
+/// Returns the path and the metadata recorded before the last job for each of the worker's own and extra directories.
+/// Directories without a record are skipped.
 pub(crate) fn noted_tops(
     roots: &Roots,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
 ) -> io::Result<Vec<(PathBuf, attributes::FolderAttributes)>> {
-    let noted = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
-    let own = OWN.iter().map(|part| ((*part).to_owned(), own_folder(roots, part)));
-    let further = folders.iter().map(|folder| (mounts::shown(folder), folder.clone()));
-    Ok(own.chain(further).filter_map(|(name, folder)| Some((folder, noted.get(&name)?.clone()))).collect())
+    let recorded = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
+    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+    let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
+    Ok(own.chain(extra).filter_map(|(name, directory)| Some((directory, recorded.get(&name)?.clone()))).collect())
 }
 
-fn own_folder(roots: &Roots, part: &str) -> PathBuf {
+fn own_directory(roots: &Roots, part: &str) -> PathBuf {
     if part.is_empty() { roots.folder() } else { roots.folder().join(part) }
 }
 
-/// Mounts at and in the pool's further folders that are the operator's: those that were there before the last job, and
-/// those in folders that no job of this worker was given yet.
-pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Stacks> {
+/// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
+/// last job, plus all mounts in directories that no job of this worker has been given yet.
+pub(crate) fn given_mounts(roots: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
     let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine);
     let mut given = before.mounted;
     let unknown: Vec<PathBuf> =
-        folders.iter().filter(|folder| !before.covered.contains(&mounts::shown(folder))).cloned().collect();
+        directories.iter().filter(|directory| !before.covered.contains(&mounts::shown(directory))).cloned().collect();
     for (point, count) in mounts::stacks(&mounts::at_or_below(&unknown)?) {
         given.entry(point).or_insert(count);
     }
@@ -263,45 +270,47 @@ pub(crate) fn given_mounts(roots: &Roots, folders: &[PathBuf]) -> io::Result<Sta
     Ok(given)
 }
 
-/// What the host was when the worker was last clean, or before its job; none where there was no look.
-pub(crate) fn known_around(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
+/// Returns the host's snapshot from before the worker's job or from when it was last clean, or `None` if none was
+/// taken.
+pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
     Ok(record::read::<Baseline>(&roots.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
-/// How the host differs from what it was, of what is wanted, with what it is now.
-pub(crate) fn differences_around(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
-    let (before, own_user) = (known_around(roots)?, roots.uid().is_some());
+/// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
+pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
+    let (before, own_user) = (stored_host_snapshot(roots)?, roots.uid().is_some());
     let now = HostSnapshot::look(roots, wanted, Reach::since_clean(roots)?)?;
     let mut differences = now.beyond(before.as_ref(), own_user, wanted);
     if !activity::is_noted(roots)? {
-        // No job has run since the worker was clean: what is new others have ordered.
+        // No job has run since the worker was clean, so someone else started any new units.
         differences.retain(|difference| !difference.is_unit());
     }
-    // What a user of the worker's own has is the worker's.
+    // Anything owned by the worker's dedicated user belongs to the worker.
     let (sure, doubtful): (Vec<_>, Vec<_>) =
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
-    let mut found = attribution::attribute(roots, doubtful, known_around)?;
+    let mut found = attribution::attribute(roots, doubtful, stored_host_snapshot)?;
     found.residue.extend(sure);
     Ok((found, now))
 }
 
-/// The same, looked at for as long as something differs and `again` holds: what is being removed at the moment is
-/// no residue.
+/// Compares the host with the baseline, retrying while there is residue and `should_retry` returns `true`. This avoids
+/// reporting items that are in the middle of being removed.
 pub(crate) fn lasting_differences<E: From<io::Error>>(
     roots: &Roots,
     wanted: &SnapshotScope,
-    mut again: impl FnMut() -> Result<bool, E>,
+    mut should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<(Attribution, HostSnapshot), E> {
     loop {
-        let (found, now) = differences_around(roots, wanted)?;
-        if found.residue.is_empty() || !again()? {
+        let (found, now) = host_differences(roots, wanted)?;
+        if found.residue.is_empty() || !should_retry()? {
             reported::note(roots, &found.residue)?;
             return Ok((found, now));
         }
     }
 }
 
-/// Takes what was named to an operator, who has resumed the worker since, as being in order, as far as it is still there.
+/// Adds the residue that was reported to the operator to the baseline, if it still exists. Called once the operator has
+/// resumed the worker.
 pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
     let (file, named) = (roots.folder().join("baseline.json"), reported::read(roots)?);
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
@@ -313,23 +322,25 @@ pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
     reported::forget(roots)
 }
 
-/// Compares the worker with its baseline, and the host as far as it is `wanted`. Without residue, what is there now becomes
-/// the baseline: of the worker after a whole plan, of the host after any.
+/// Compares the worker and the `wanted` parts of the host with the baseline, and returns the residue.
+///
+/// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
+/// worker's only after a plan with full coverage.
 pub(crate) fn compare_and_accept<E: From<io::Error>>(
     roots: &Roots,
     run: u64,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
     (coverage, wanted): (PlanCoverage, &SnapshotScope),
-    again: impl FnMut() -> Result<bool, E>,
+    should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<Residue, E> {
     let file = roots.folder().join("baseline.json");
     let stored = record::read::<Baseline>(&file)?;
     let mut before = stored.clone().unwrap_or_else(pristine);
-    before.mounted = given_mounts(roots, folders)?;
-    before.folders.entry(String::new()).or_default().extend(MADE.map(str::to_owned));
-    let mut now = Baseline::take(roots, run, folders, coverage)?;
+    before.mounted = given_mounts(roots, directories)?;
+    before.folders.entry(String::new()).or_default().extend(AGENT_ENTRIES.map(str::to_owned));
+    let mut now = Baseline::take(roots, run, directories, coverage)?;
     let mut residue = now.beyond(&before, coverage);
-    let around = if wanted.is_nothing() { None } else { Some(lasting_differences(roots, wanted, again)?) };
+    let around = if wanted.is_empty() { None } else { Some(lasting_differences(roots, wanted, should_retry)?) };
     if let Some((found, _)) = &around {
         residue.shared = found.shared;
         for difference in &found.residue {
@@ -338,12 +349,12 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
     }
     now.around = around.map(|(_, now)| now);
     if let Some(around) = &mut now.around {
-        around.keep_room(before.around.as_ref());
+        around.inherit_disk_usage(before.around.as_ref());
     }
-    if !coverage.is_whole() {
+    if !coverage.is_complete() {
         now = Baseline { around: now.around, ..stored.clone().unwrap_or_else(pristine) };
     }
-    if residue.count == 0 && (coverage.is_whole() || now.around.is_some()) && stored.as_ref() != Some(&now) {
+    if residue.count == 0 && (coverage.is_complete() || now.around.is_some()) && stored.as_ref() != Some(&now) {
         record::write(&file, &now)?;
     }
     if residue.count == 0 && wanted.everything {
@@ -352,24 +363,25 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
     Ok(residue)
 }
 
-/// What the agent itself makes in a worker's folder.
-const MADE: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
+/// The entries that the agent itself creates in a worker's directory.
+const AGENT_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
-/// A worker that has nothing but what the agent made.
+/// Returns the baseline of a worker that contains only what the agent created.
 fn pristine() -> Baseline {
     Baseline {
-        folders: BTreeMap::from([(String::new(), BTreeSet::from(MADE.map(str::to_owned)))]),
+        folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_ENTRIES.map(str::to_owned)))]),
         ..Baseline::default()
     }
 }
 
-fn names(folder: &Path) -> io::Result<BTreeSet<String>> {
-    let entries = match std::fs::read_dir(folder) {
+fn names(directory: &Path) -> io::Result<BTreeSet<String>> {
+    let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
     };
-    let names = entries.take(limits::NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
+    let names =
+        entries.take(limits::MAX_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
     names.collect()
 }
 

@@ -1,22 +1,21 @@
-//! How much of the disk is in use where the worker's folders are.
+//! Measures disk usage on the filesystem that holds a worker's directories.
 //!
-//! Others may share the disk, so that this is compared only where a pool says by how much it may grow.
-//!
-//! Never here: how much must be free; that is a measure of the worker's health.
+//! Others may share the disk, so usage is only compared with the baseline if the pool sets a growth limit. The minimum
+//! free space is a separate health check.
 
 use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// What is in use of a filesystem.
+/// The bytes and inodes in use on a filesystem.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskUsage {
     bytes: u64,
     inodes: u64,
 }
 
-/// By how much it may grow; none: it is not compared.
+/// The limits on how much disk usage may grow. `None` means that the value is not checked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DiskGrowth {
     pub(crate) bytes: Option<u64>,
@@ -30,27 +29,27 @@ impl DiskGrowth {
 }
 
 impl DiskUsage {
-    /// Of the filesystem that this folder is in.
-    pub(crate) fn at(folder: &Path) -> io::Result<Self> {
-        let found = rustix::fs::statvfs(folder)?;
+    /// Measures the filesystem that contains `directory`.
+    pub(crate) fn at(directory: &Path) -> io::Result<Self> {
+        let found = rustix::fs::statvfs(directory)?;
         Ok(Self {
             bytes: found.f_blocks.saturating_sub(found.f_bfree).saturating_mul(found.f_frsize),
             inodes: found.f_files.saturating_sub(found.f_ffree),
         })
     }
 
-    /// Without so many bytes and inodes, which the agent itself keeps.
+    /// Subtracts the given bytes and inodes, which the agent itself is using.
     pub(crate) fn without(self, (bytes, inodes): (u64, u64)) -> Self {
         Self { bytes: self.bytes.saturating_sub(bytes), inodes: self.inodes.saturating_sub(inodes) }
     }
 
-    /// Where it has grown by more than it may, in words.
+    /// Returns a message for each growth limit that usage has exceeded since `before`.
     pub(crate) fn beyond(self, before: Self, growth: DiskGrowth) -> Vec<String> {
         let kinds =
             [("bytes", self.bytes, before.bytes, growth.bytes), ("inodes", self.inodes, before.inodes, growth.inodes)];
-        let over = kinds.into_iter().filter_map(|(what, now, then, most)| {
-            let (grown, most) = (now.saturating_sub(then), most?);
-            (grown > most).then(|| format!("{grown} {what} more in use, {most} allowed"))
+        let over = kinds.into_iter().filter_map(|(what, now, then, limit)| {
+            let (grown, limit) = (now.saturating_sub(then), limit?);
+            (grown > limit).then(|| format!("{grown} {what} more in use, {limit} allowed"))
         });
         over.collect()
     }
@@ -61,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_counts_where_it_is_bounded() {
+    fn reports_growth_only_beyond_a_configured_limit() {
         let (before, now) = (DiskUsage { bytes: 10, inodes: 5 }, DiskUsage { bytes: 30, inodes: 4 });
         let grown = |bytes, inodes| now.beyond(before, DiskGrowth { bytes, inodes });
         assert!(grown(None, None).is_empty() && grown(Some(20), Some(0)).is_empty());

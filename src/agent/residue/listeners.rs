@@ -1,12 +1,11 @@
-//! Sockets that wait for others: listening ones, and bound ones that need not listen.
+//! Lists sockets that are waiting for peers: listening sockets and bound datagram sockets.
 //!
-//! The kernel's tables say of each internet socket who made it, and of each socket its number, by which /proc shows who
-//! holds it. Connections are no leftovers: they end with their processes.
+//! The kernel's tables give the creator of each internet socket, and each socket's inode, through which /proc reveals
+//! the processes that hold it. Connections are not leftovers, because they close with their processes.
 //!
-//! Invariants
-//! * A line that cannot be read is passed over only if it is not one of a socket: the tables' own headings.
+//! # Invariants
 //!
-//! Never here: whose a socket is; ending anything.
+//! * The only unparsable lines that are skipped are the tables' headings.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,31 +14,31 @@ use std::{fs, io};
 use crate::os::process::Process;
 use crate::os::{kernel, process};
 
-/// The kernel's tables, each with the state of a socket that waits.
+/// The socket tables in /proc/net, each with the state code of a socket that is waiting for peers.
 const TABLES: [(&str, &str); 6] =
     [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07"), ("udplite", "07"), ("udplite6", "07")];
-/// In the flags of a unix socket: it listens.
-const LISTENS: u32 = 0x1_0000;
-/// The type of a unix socket that has no connections to listen for.
+/// The flag that marks a Unix socket as listening.
+const LISTENING_FLAG: u32 = 0x1_0000;
+/// The type code of a Unix datagram socket, which receives without listening.
 const DATAGRAM: &str = "0002";
 
-/// One such socket.
+/// A listening socket or bound datagram socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Listener {
-    /// `tcp 0.0.0.0:80`, `unix @name`.
+    /// The socket's protocol and address, such as `tcp 0.0.0.0:80` or `unix @name`.
     pub(crate) shown: String,
-    /// Who made it; of unix sockets nothing says so.
+    /// The uid of the socket's creator. The kernel does not report this for Unix sockets.
     pub(crate) uid: Option<u32>,
-    /// Its number.
+    /// The socket's inode number.
     pub(crate) inode: u64,
 }
 
-/// All of this network namespace.
+/// Lists all waiting sockets in this network namespace.
 pub(crate) fn all() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
-    for (kind, waits) in TABLES {
+    for (kind, waiting_state) in TABLES {
         if let Some(table) = table(kind)? {
-            found.extend(table.lines().skip(1).filter_map(|line| internet(kind, waits, line)));
+            found.extend(table.lines().skip(1).filter_map(|line| parse_inet_line(kind, waiting_state, line)));
         }
     }
     if let Some(table) = table("unix")? {
@@ -48,38 +47,43 @@ pub(crate) fn all() -> io::Result<Vec<Listener>> {
     Ok(found)
 }
 
-/// A table; none in a kernel without such sockets.
+/// Reads a socket table. Returns `None` if the kernel does not support this kind of socket.
 fn table(kind: &str) -> io::Result<Option<String>> {
     match kernel::read(format!("/proc/self/net/{kind}")) {
-        // Names of unix sockets may be any bytes.
+        // Unix socket names may contain arbitrary bytes.
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`
-fn internet(kind: &str, waits: &str, line: &str) -> Option<Listener> {
+/// Parses a line of a TCP or UDP table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`.
+fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
     let shown = match address(local) {
         Some(address) => format!("{} {address}", kind.trim_end_matches('6')),
         None => format!("{kind} {local}"),
     };
-    (*state == waits).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
+    (*state == waiting_state).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
 }
 
-/// `Num RefCount Protocol Flags Type St Inode Path`; one without a name cannot be reached.
+/// Parses a line of the Unix socket table: `Num RefCount Protocol Flags Type St Inode Path`. Skips unnamed sockets,
+/// which cannot be reached.
 fn unix(line: &str) -> Option<Listener> {
     let mut fields = line.split_whitespace();
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
     let (kind, inode) = (fields.next()?, fields.nth(1)?.parse().ok()?);
     let name = fields.collect::<Vec<_>>().join(" ");
-    let waits = flags & LISTENS != 0 || kind == DATAGRAM;
-    (waits && !name.is_empty()).then(|| Listener { shown: format!("unix {}", name.escape_debug()), uid: None, inode })
+    let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM;
+    (is_waiting && !name.is_empty()).then(|| Listener {
+        shown: format!("unix {}", name.escape_debug()),
+        uid: None,
+        inode,
+    })
 }
 
-/// An address as the tables have it: in words of the machine's byte order, then the port.
+/// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.
 fn address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let words = host.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
@@ -93,14 +97,14 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(host, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Who holds these sockets, as far as that may be seen.
+/// Returns the processes that hold each of these sockets, among those that we may inspect.
 pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Process>>> {
     let mut found: HashMap<u64, Vec<Process>> = HashMap::new();
     for process in process::all()?.processes {
-        // Not this user's to look into, or gone.
+        // The process has exited, or we may not inspect it.
         let Ok(open) = fs::read_dir(format!("/proc/{}/fd", process.id.pid)) else { continue };
         let held: HashSet<u64> =
-            open.flatten().filter_map(|entry| socket(&fs::read_link(entry.path()).ok()?)).collect();
+            open.flatten().filter_map(|entry| socket_inode(&fs::read_link(entry.path()).ok()?)).collect();
         for inode in held.intersection(inodes) {
             found.entry(*inode).or_default().push(process.clone());
         }
@@ -108,8 +112,8 @@ pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Proc
     Ok(found)
 }
 
-/// `socket:[number]`
-fn socket(link: &std::path::Path) -> Option<u64> {
+/// Extracts the inode from a descriptor link of the form `socket:[inode]`.
+fn socket_inode(link: &std::path::Path) -> Option<u64> {
     link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
@@ -122,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_is_seen_with_who_made_and_who_holds_it() {
+    fn lists_listeners_with_their_creators_and_holders() {
         let name = format!("remuda test {}", std::process::id());
         let _unix = UnixListener::bind_addr(&UnixAddress::from_abstract_name(&name).unwrap()).unwrap();
         let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
@@ -131,8 +135,8 @@ mod tests {
             format!("udp {}", udp.local_addr().unwrap()),
             format!("unix @{name}"),
         ];
-        let six = TcpListener::bind("[::1]:0").ok();
-        wanted.extend(six.iter().map(|six| format!("tcp {}", six.local_addr().unwrap())));
+        let ipv6 = TcpListener::bind("[::1]:0").ok();
+        wanted.extend(ipv6.iter().map(|ipv6| format!("tcp {}", ipv6.local_addr().unwrap())));
         let found = all().unwrap();
         let me = rustix::process::geteuid().as_raw();
         for shown in wanted {

@@ -1,13 +1,13 @@
-//! The builder of a pool: it makes templates, and tries roots before jobs get them.
+//! Builds a pool's templates, and tests fresh roots before jobs get them.
 //!
-//! To the host it is one more worker, `<pool>._root`, which the registry never hears of. So `prepare` runs as any job does, and what a
-//! crash leaves of it is found by name.
+//! To the host, the builder is one more worker, `<pool>._root`, which the registry does not know about. `prepare`
+//! therefore runs like any job, and anything left after a crash can be found by that name.
 //!
 //! ```text
-//!   a trial without any file ──> fetch ──> base ──> prepare ──> sync, rename        a trial with `start`
+//!   test an empty root ──> fetch ──> base ──> prepare ──> sync, rename        test a root with `start`
 //! ```
 //!
-//! Never here: when a template is made, see `keeper`.
+//! `keeper` decides when to build a template.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,40 +29,44 @@ use crate::processes::{self, Control, Scope, StepError, Tally, Target};
 use crate::sandbox::root::{BASE, PREPARED, RootSpec, UPPER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
-/// What a builder is called among its pool's workers. No worker's name has this form.
+/// The builder's worker name within its pool. No real worker can have this name.
 pub(super) const NAME: &str = "_root";
 
 mod limits {
     use std::time::Duration;
 
-    /// Between two looks at a root or a command.
-    pub(super) const LOOK: Duration = Duration::from_millis(40);
-    /// For the daemons of `prepare` to put their files in order, and for all to be gone.
-    pub(super) const GRACE: Duration = Duration::from_secs(10);
-    pub(super) const ENDING: Duration = Duration::from_secs(30);
-    /// A trial, with the two minutes of `start`.
-    pub(super) const TRIAL: Duration = Duration::from_secs(180);
-    /// Of what `prepare` prints: in the reason of a failure, and in its log.
-    pub(super) const LAST_WORDS: usize = 300;
-    pub(super) const LOG: u64 = 16 << 20;
+    /// The interval for polling a root that is being created or a running command.
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(40);
+    /// The grace period for daemons started by `prepare` to flush their files and exit.
+    pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+    /// The timeout for killing all of the builder's processes.
+    pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+    /// The timeout for testing a root, including the two minutes allowed for `start`.
+    pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(180);
+    /// The number of bytes of `prepare`'s final output to include in a failure message.
+    pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
+    /// The maximum size of the log of `prepare`'s output.
+    pub(super) const MAX_LOG_BYTES: u64 = 16 << 20;
 }
 
-/// A pool's builder, at work until it is cancelled.
+/// Builds templates for one pool, until it is cancelled.
 pub(super) struct Builder {
     pub(super) roots: Roots,
     pub(super) cancel: CancellationToken,
 }
 
-/// The folders of a pool's builder.
+/// Returns the worker paths of a pool's builder.
 pub(super) fn roots_of(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
     host.unlisted_roots(&format!("pools/{pool}/workers/{NAME}"))
 }
 
 impl Builder {
-    /// Makes a template. The caller has the lock of its key. `is_first`: these settings have none on this host.
+    /// Builds a template. The caller must hold the lock for its key. Set `is_first` if this host has no template for
+    /// these settings yet.
     pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
-        let control = Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TRIAL), &self.cancel);
+        let control =
+            Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
         let folder = store::unfinished(&store::folder(&host)?, &store::key(settings));
         store::discard(&folder, &self.roots)?;
         store::begin(&folder)?;
@@ -76,10 +80,10 @@ impl Builder {
             prepared: None,
         };
 
-        // What the host lacks is known at once, not after a long download.
+        // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
-        let bare = RootSettings { start: Vec::new(), ..settings.clone() };
-        self.try_out(&Current { settings: bare.clone(), template: template.clone() }).await?;
+        let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
+        self.test_root(&Current { settings: without_start.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
         if !settings.fetch.is_empty() && (is_first || !Path::new(&settings.from).exists()) {
@@ -93,36 +97,37 @@ impl Builder {
         template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
         if let Source::File(file) = &source {
             fs::create_dir(&base)?;
-            self.run("unpacking root.from", &source::unpacking(file, &base)?, &BTreeMap::new(), &control).await?;
+            self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
         }
         source::check_base(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
         if !settings.prepare.is_empty() {
-            let (began, current) = (Instant::now(), Current { settings: bare, template: template.clone() });
+            let (started_at, current) =
+                (Instant::now(), Current { settings: without_start, template: template.clone() });
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;
-            template.prepared = Some((began.elapsed(), self.roots.root_ids()?));
+            template.prepared = Some((started_at.elapsed(), self.roots.root_ids()?));
         }
         blocking(move || Ok(template.complete()?)).await
     }
 
-    /// Makes one root, and removes it.
-    pub(super) async fn try_out(&self, current: &Current) -> Result<(), StepError> {
-        let made = async {
+    /// Tests a template by creating one root from it and removing it again.
+    pub(super) async fn test_root(&self, current: &Current) -> Result<(), StepError> {
+        let result = async {
             let lease = self.next_lease().await?;
             let place = lease::begin(&lease, &lease::spec(&self.roots, current)?)?;
-            let control = Control::new(limits::TRIAL, &self.cancel);
+            let control = Control::new(limits::TEST_TIMEOUT, &self.cancel);
             while lease::is_being_made(&place) {
                 pause(&control).await?;
             }
             Ok(lease::outcome(&place)?)
         };
-        let made = made.await;
-        self.clear().await.and(made)
+        let result = result.await;
+        self.clear().await.and(result)
     }
 
-    /// Runs `prepare` as a job, and makes what it has written the template's second layer.
+    /// Runs `prepare` as a job, and keeps the files that it wrote as the template's second layer.
     async fn prepare(&self, current: &Current, control: &Control) -> Result<(), StepError> {
         let lease = self.next_lease().await?;
         let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::spec(&self.roots, current)? };
@@ -133,20 +138,20 @@ impl Builder {
         supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
         failpoint::hit("agent.template.in_prepare");
         let log = self.roots.kept().join("prepare.log");
-        let (mut output, mut logged, mut words) =
+        let (mut output, mut logged, mut output_tail) =
             (Reader::new(&lease, Stream::Stdout, 0), record::private(&log)?, Vec::new());
-        let how = loop {
+        let failure = loop {
             let state = supervisor::execution_state(&lease)?;
             while let Some(chunk) = output.next(1 << 16)? {
-                if chunk.offset < limits::LOG {
+                if chunk.offset < limits::MAX_LOG_BYTES {
                     logged.write_all(&chunk.data)?;
                 }
-                words.extend(chunk.data);
-                words.drain(..words.len().saturating_sub(limits::LAST_WORDS));
+                output_tail.extend(chunk.data);
+                output_tail.drain(..output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES));
             }
             match state {
                 ExecutionState::Ended(exit) if (exit.code, exit.signal) == (0, 0) => {
-                    processes::stop_lease(&lease, limits::GRACE, &self.cancel)
+                    processes::stop_lease(&lease, limits::STOP_GRACE_PERIOD, &self.cancel)
                         .await?
                         .then_some(())
                         .ok_or(StepError::TimedOut)?;
@@ -163,11 +168,11 @@ impl Builder {
                 },
             }
         };
-        let words = String::from_utf8_lossy(&words);
-        Err(io::Error::other(format!("root.prepare {how}: {} (see {})", words.trim(), log.display())).into())
+        let output_tail = String::from_utf8_lossy(&output_tail);
+        Err(io::Error::other(format!("root.prepare {failure}: {} (see {})", output_tail.trim(), log.display())).into())
     }
 
-    /// Runs a command on the host, as a hook is.
+    /// Runs a command on the host, in the same way as a hook.
     async fn run(
         &self,
         what: &str,
@@ -176,27 +181,28 @@ impl Builder {
         control: &Control,
     ) -> Result<(), StepError> {
         let target = Target { roots: self.roots.clone(), run: self.next_lease().await?.epoch(), job: String::new() };
-        let ended = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
-        match ended.status {
+        let result = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
+        match result.status {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", ended.output)).into()),
+            Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", result.output)).into()),
             None => Err(control.check().err().unwrap_or(StepError::TimedOut)),
         }
     }
 
-    /// A lease of which nothing is there, on a builder that has nothing of earlier ones.
+    /// Clears the builder's earlier leases and returns the paths for a new one.
     async fn next_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))
     }
 
-    /// Ends and removes all that the builder has, whichever agent has begun it. This is not cancelled.
+    /// Kills the builder's processes and removes its leases, including any from an earlier agent. This ignores
+    /// cancellation.
     pub(super) async fn clear(&self) -> Result<(), StepError> {
         let roots = self.roots.clone();
         blocking(move || {
             let scope = Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
-            let control = Control::new(limits::ENDING, &CancellationToken::new());
+            let control = Control::new(limits::KILL_TIMEOUT, &CancellationToken::new());
             processes::stop(&scope, Duration::ZERO, &control, &mut Tally::default())?;
             for epoch in roots.epochs()? {
                 store::discard(&roots.lease(epoch).folder(), &roots)?;
@@ -209,11 +215,11 @@ impl Builder {
 
 async fn pause(control: &Control) -> Result<(), StepError> {
     control.check()?;
-    tokio::time::sleep(limits::LOOK).await;
+    tokio::time::sleep(limits::POLL_INTERVAL).await;
     Ok(())
 }
 
-/// Work on files, away from the threads that serve.
+/// Runs blocking file operations on a separate thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
 ) -> Result<T, StepError> {

@@ -1,17 +1,18 @@
-//! Keeps each pool's template as its settings and its source are: a task for each pool, beside the jobs.
+//! Keeps each pool's template up to date with its settings and source, using one background task per pool.
 //!
 //! ```text
-//!   a round: what was current before the agent's start is tried ──> is the newest template stale? ──> make one ──> try it ──> current
+//!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
 //! ```
 //!
-//! A round comes when the settings change, when a return finds the source's packages changed, and every few minutes. The registry
-//! learns of it by receipts: a free worker whose last one says something else asks to be checked again.
+//! A round runs when the settings change, when a return finds that the source's packages have changed, and every few
+//! minutes. The registry learns the result through receipts: a free worker whose last receipt is out of date asks to be
+//! checked again.
 //!
-//! Invariants
-//! * Jobs keep what is current, with the settings that it was tried with, until a newer root has worked.
-//! * A cleaning run waits only where there is nothing current, and for a moment after a change of the settings.
+//! # Invariants
 //!
-//! Never here: making anything, see `builder`.
+//! * Jobs keep using the current template, with the settings that it was tested with, until a newer one passes its
+//!   test.
+//! * A cleaning run only waits if there is no current template, or briefly after the settings change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,68 +36,72 @@ use crate::processes::{Control, StepError, log_and_continue};
 mod limits {
     use std::time::Duration;
 
-    /// Between two rounds. Each looks at every file of the source, and one after a failure makes the template again.
-    pub(super) const ROUNDS: Duration = Duration::from_secs(300);
-    /// What a cleaning run waits for a root of changed settings. Most changes need no new template, and are done by then.
-    pub(super) const CHANGE: Duration = Duration::from_secs(3);
-    /// Between two tries to get the lock of a key.
-    pub(super) const LOCK: Duration = Duration::from_millis(50);
-    /// Half of the time for which the registry keeps a receipt, and so what it says of the root.
-    pub(super) const TOLD: Duration = Duration::from_secs(12 * 3600);
+    /// The time between refresh rounds. Each round inspects every file of the source, and rebuilds the template if the
+    /// last attempt failed.
+    pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+    /// How long a cleaning run waits for a root with changed settings. Most changes need no new template and finish
+    /// within this time.
+    pub(super) const SETTINGS_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+    /// The delay between attempts to lock a template key.
+    pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+    /// The age at which a root's status is reported again. This is half the time for which the registry keeps a
+    /// receipt.
+    pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
 }
 
-/// The templates of an agent's pools.
+/// Manages the templates of all of an agent's pools.
 pub(crate) struct Templates {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, Pool>>,
-    /// Has what was set aside deleted.
-    deletes: Arc<Notify>,
+    /// Wakes the task that deletes directories that were set aside.
+    deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 #[derive(Default)]
 struct Pool {
-    /// Of the newest settings that were heard of.
+    /// The generation of the newest pool settings seen so far.
     generation: u64,
     keeper: Option<Keeper>,
     status: watch::Sender<Status>,
-    /// Held by the task of a keeper: the next one begins when that has ended.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// What each worker's last receipt says of the root, and since when.
-    told: BTreeMap<String, (String, Instant)>,
+    /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
+    task_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The root status in each worker's last receipt, and the time at which it was reported.
+    reported: BTreeMap<String, (String, Instant)>,
 }
 
 struct Keeper {
     settings: RootSettings,
-    asked: Arc<Notify>,
+    refresh_requested: Arc<Notify>,
     cancel: CancellationToken,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Status {
-    /// What jobs get. It has worked since the agent was started.
+    /// The template that jobs get. It has passed a test since the agent started.
     current: Option<Arc<Current>>,
-    /// Whether that is not what the pool asks for, and another is on its way.
-    is_making: bool,
-    /// Why the last round has brought none.
+    /// Whether a template is being built because the current one does not match the pool's settings or source.
+    is_building: bool,
+    /// The error from the last round, if it failed.
     failure: Option<String>,
-    /// The source's stamp when the last round began.
+    /// The source's stamp at the start of the last round.
     stamp: String,
 }
 
 impl Templates {
     pub(crate) fn new(
         host: &Arc<Host>,
-        deletes: &Arc<Notify>,
+        deletion_trigger: &Arc<Notify>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let (host, deletes, tasks, stop) = (Arc::clone(host), Arc::clone(deletes), tasks.clone(), stop.clone());
-        Arc::new(Self { host, pools: Mutex::default(), deletes, tasks, stop })
+        let (host, deletion_trigger, tasks, stop) =
+            (Arc::clone(host), Arc::clone(deletion_trigger), tasks.clone(), stop.clone());
+        Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
-    /// Takes note of a pool's settings, unless newer ones are known.
+    /// Applies a pool's root settings, unless a newer generation is already known.
     pub(crate) fn want(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
         let mut pools = self.pools.lock();
         let is_new = !pools.contains_key(pool);
@@ -106,42 +111,53 @@ impl Templates {
             return;
         }
         known.generation = generation;
-        // At the first word of a pool without a root, an earlier agent may have left one.
+        // The first time we see a pool without a root, continue anyway, since an earlier agent may have left a
+        // template.
         if is_same && !(is_new && self.host.state().join(store::TEMPLATES).exists()) {
             return;
         }
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
         known.status.send_modify(|status| {
             status.current.take_if(|_| settings.is_none());
-            (status.is_making, status.failure) = (true, None);
+            (status.is_building, status.failure) = (true, None);
         });
-        let (asked, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
-        known.keeper =
-            settings.map(|it| Keeper { settings: it.clone(), asked: Arc::clone(&asked), cancel: cancel.clone() });
+        let (refresh_requested, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
+        known.keeper = settings.map(|it| Keeper {
+            settings: it.clone(),
+            refresh_requested: Arc::clone(&refresh_requested),
+            cancel: cancel.clone(),
+        });
         let (this, pool, settings) = (Arc::clone(self), pool.to_owned(), settings.cloned());
-        let (turn, status) = (Arc::clone(&known.turn), known.status.clone());
+        let (task_lock, status) = (Arc::clone(&known.task_lock), known.status.clone());
         self.tasks.spawn(async move {
-            let _turn = turn.lock().await;
+            let _task_guard = task_lock.lock().await;
             if let Some(settings) = settings {
                 while !cancel.is_cancelled() {
-                    this.round(&pool, &settings, &status, &cancel).await;
-                    this.tidy(None).await;
-                    let _ = cancel.run_until_cancelled(tokio::time::timeout(limits::ROUNDS, asked.notified())).await;
+                    this.refresh(&pool, &settings, &status, &cancel).await;
+                    this.release_unused(None).await;
+                    let _ = cancel
+                        .run_until_cancelled(tokio::time::timeout(
+                            limits::REFRESH_INTERVAL,
+                            refresh_requested.notified(),
+                        ))
+                        .await;
                 }
             } else {
-                this.tidy(Some(&pool)).await;
+                this.release_unused(Some(&pool)).await;
             }
         });
     }
 
-    /// A root could not be made: the pool's is tried again before its workers are offered.
+    /// Marks a pool's template as untested after a root failed, so that it is tested again before its workers become
+    /// available.
     pub(crate) fn doubt(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
     }
 
-    /// Step `root`: waits until the worker's pool has a root, and says which; or why it has none.
+    /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
+    /// the root, or says why there is none.
     pub(crate) async fn check(&self, roots: &Roots, control: &Control) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
@@ -150,60 +166,66 @@ impl Templates {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
-            if !now.is_making && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
-                pool.status.send_modify(|status| status.is_making |= status.current.is_none());
-                keeper.asked.notify_one();
+            if !now.is_building && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
+                pool.status.send_modify(|status| status.is_building |= status.current.is_none());
+                keeper.refresh_requested.notify_one();
             }
-            let is_changed = !pool.told.get(roots.worker()).is_some_and(|(told, _)| told.ends_with(MAKING));
+            let is_changed = !pool.reported.get(roots.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
         if is_changed {
-            let _ = tokio::time::timeout(limits::CHANGE, status.wait_for(|status| !status.is_making)).await;
+            let _ =
+                tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building))
+                    .await;
         }
-        let settled = status.wait_for(|status| status.current.is_some() || !status.is_making);
+        let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
         let status = match control.token().run_until_cancelled(tokio::time::timeout(control.left(), settled)).await {
             None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
             Some(Err(_)) => return Err(StepError::TimedOut),
             Some(Ok(Ok(status))) => status.clone(),
         };
-        let Some(words) = status.words() else { return Ok(Err(status.failure.unwrap_or_default())) };
-        // A host that has no ids left for this worker says so before a job comes.
+        let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
+        // Report now, before a job arrives, if the host has no user IDs left for this worker.
         if let Err(error) = roots.root_ids() {
             return Ok(Err(error.to_string()));
         }
         if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
-            pool.told.insert(roots.worker().to_owned(), (words.clone(), Instant::now()));
+            pool.reported.insert(roots.worker().to_owned(), (description.clone(), Instant::now()));
         }
-        Ok(Ok(words))
+        Ok(Ok(description))
     }
 
-    /// What a job of this pool gets. `settings`: those of its lease, which begin a keeper where the agent has none yet.
+    /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
+    /// the pool has none yet.
     pub(crate) fn current(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<Current>> {
         self.want(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
         let stored = || Current::load(&builder::roots_of(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
-            let why = status.failure.unwrap_or_else(|| "it is being made; try again".to_owned());
+            let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no root for the pool yet: {why}"))
         })
     }
 
-    /// The workers whose last receipt says something else of the root than is so.
+    /// Returns the workers whose last receipt has an outdated root status.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = Vec::new();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
             let status = pool.status.borrow();
-            let words = status.words();
-            if words.is_some() || status.failure.is_some() {
-                let is_old =
-                    |(told, at): &(String, Instant)| Some(told) != words.as_ref() || at.elapsed() > limits::TOLD;
-                outdated.extend(pool.told.iter().filter(|(_, told)| is_old(told)).map(|(worker, _)| worker.clone()));
+            let description = status.description();
+            if description.is_some() || status.failure.is_some() {
+                let is_old = |(reported, at): &(String, Instant)| {
+                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE
+                };
+                outdated.extend(
+                    pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()),
+                );
             }
         }
         outdated
     }
 
-    async fn round(
+    async fn refresh(
         &self,
         pool: &str,
         settings: &RootSettings,
@@ -218,19 +240,20 @@ impl Templates {
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
             Ok(()) => None,
-            Err(StepError::TimedOut) => Some("making it takes longer than root.timeout".to_owned()),
+            Err(StepError::TimedOut) => Some("building the template took longer than root.timeout".to_owned()),
             Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
         };
         if let Some(failure) = &failure {
-            tracing::warn!(pool, failure, "cannot make the pool's fresh root");
+            tracing::warn!(pool, failure, "cannot build the pool's fresh root");
         }
-        status.send_modify(|status| (status.is_making, status.failure) = (false, failure));
+        status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
     }
 
-    /// Lets go of the templates of this pool, and of pools that have no worker here, and has those deleted that nothing needs.
-    async fn tidy(&self, without_root: Option<&str>) {
+    /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
+    /// deletion of unused templates.
+    async fn release_unused(&self, without_root: Option<&str>) {
         let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
-        let tidied = async {
+        let released = async {
             let workers = host.others("")?;
             let has_root =
                 |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
@@ -243,10 +266,10 @@ impl Templates {
             }
             Ok::<_, StepError>(())
         };
-        if let Err(error) = tidied.await {
+        if let Err(error) = released.await {
             tracing::warn!(%error, "cannot delete the templates that nothing uses");
         }
-        self.deletes.notify_one();
+        self.deletion_trigger.notify_one();
     }
 
     /// Stops the pool's builder and drops its hold on the pool's template.
@@ -257,21 +280,21 @@ impl Templates {
     }
 }
 
-/// Sees that what is current is of these settings, and of the source as it is.
+/// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
 async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sender<Status>) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
     host.settle()?;
     lease::check_host(&builder.roots)?;
-    let mut refused = None;
+    let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = Current::load(&builder.roots)
     {
-        match builder.try_out(&stored).await {
+        match builder.test_root(&stored).await {
             Ok(()) => status.send_modify(|status| {
-                status.is_making = stored.settings != *settings;
+                status.is_building = stored.settings != *settings;
                 status.current = Some(Arc::new(stored));
             }),
-            Err(error) => refused = Some((stored, error)),
+            Err(error) => failed_test = Some((stored, error)),
         }
     }
     let (folder, key) = (store::folder(&host)?, store::key(settings));
@@ -281,10 +304,10 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
             Some(lock) => break lock,
             None => control.check()?,
         }
-        tokio::time::sleep(limits::LOCK).await;
+        tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
     let newest = store::newest(&folder, &key);
-    // A source that has gone leaves its template as it is, unless it can be fetched.
+    // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(Source::Host | Source::Folder(_))) if !newest.links_only_packages => false,
@@ -297,40 +320,41 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     let template = match newest {
         Some(newest) if is_fresh => newest,
         newest => {
-            status.send_modify(|status| status.is_making = true);
+            status.send_modify(|status| status.is_building = true);
             let template = builder.make(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
-            // `fetch` has changed it.
+            // Update the stamp, since `fetch` may have changed the source.
             status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
             template
         }
     };
     let wanted = Current { settings: settings.clone(), template };
     if status.borrow().current.as_deref() != Some(&wanted) {
-        match refused {
+        match failed_test {
             Some((stored, error)) if stored == wanted => return Err(error),
-            _ => builder.try_out(&wanted).await?,
+            _ => builder.test_root(&wanted).await?,
         }
         wanted.save(&builder.roots)?;
         status.send_modify(|status| {
-            (status.current, status.is_making, status.failure) = (Some(Arc::new(wanted)), false, None)
+            (status.current, status.is_building, status.failure) = (Some(Arc::new(wanted)), false, None)
         });
     }
     Ok(())
 }
 
 impl Status {
-    /// Which root the next job gets, for a receipt; none if it gets none.
-    fn words(&self) -> Option<String> {
+    /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
+    fn description(&self) -> Option<String> {
         let Current { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
             template.prepared.map(|(took, _)| format!(", prepared in {}s", took.as_secs())).unwrap_or_default();
         let network = if settings.network() == root_settings::Network::Host { "the host's" } else { "own" };
-        // While a failed one is tried again nothing changes: each change has the free workers checked.
+        // Keep the text unchanged while retrying a failed build, because every change triggers a check of the free
+        // workers.
         let next = match &self.failure {
             Some(failure) => format!("{FAILED}{failure}"),
-            None if self.is_making => MAKING.to_owned(),
+            None if self.is_building => MAKING.to_owned(),
             None => String::new(),
         };
         Some(format!("{} as of {made}{prepared}; {network} network{next}", settings.from))

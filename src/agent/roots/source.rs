@@ -1,8 +1,8 @@
-//! What `root.from` names on this host: the host's system, a folder, an archive or an image; and how it becomes a template's base.
+//! Resolves `root.from` to the host's system, a directory, an archive or an image, and turns it into a template's base
+//! layer.
 //!
-//! Every kind ends as a folder beside the agent's state. So a source may lie on any file system, and may be replaced while jobs run.
-//!
-//! Never here: `fetch` and `prepare`, see `builder`.
+//! Every kind of source ends up as a directory in the agent's state directory. A source can therefore be on any file
+//! system, and can be replaced while jobs run.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,10 +19,10 @@ use crate::os::packages;
 use crate::processes::{Control, StepError};
 use crate::sandbox::root::BASE;
 
-/// Between two looks at whether the package manager is done.
-const LOOK: Duration = Duration::from_millis(250);
+/// The interval for checking whether the package manager has finished.
+const PACKAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A source that is there.
+/// An existing source for a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Host,
@@ -31,21 +31,21 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The source of `root.from`; an error says why it can be none.
+    /// Resolves the value of `root.from`. Fails if it is missing or not allowed.
     pub(super) fn at(from: &str, host: &Host) -> io::Result<Self> {
         if from == HOST {
             return Ok(Self::Host);
         }
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("root.from: {from}: {error}"));
-        let path = fs::canonicalize(from).map_err(named)?;
+        let with_context = |error: io::Error| io::Error::new(error.kind(), format!("root.from: {from}: {error}"));
+        let path = fs::canonicalize(from).map_err(with_context)?;
         if !path.is_dir() {
             return Ok(Self::File(path));
         }
-        refuse_own("root.from", &path, host)?;
+        reject_state_overlap("root.from", &path, host)?;
         Ok(Self::Folder(path))
     }
 
-    /// What changes with a source as it mostly does, and takes no time to find out.
+    /// Returns a cheap change indicator for a source. It catches the usual changes, but not all of them.
     pub(super) fn stamp(from: &str) -> String {
         if from == HOST {
             return packages::stamp(Path::new("/"));
@@ -55,7 +55,8 @@ impl Source {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
     }
 
-    /// What changes with all that counts of it. With a folder that is not there yet, a snapshot is made in that; not of a file.
+    /// Returns a fingerprint of everything relevant in the source. If `into` is given and the source is not a file,
+    /// also creates that directory and writes a snapshot there.
     pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &Control) -> Result<String, StepError> {
         let templates = store::folder(host)?;
         let top = match self {
@@ -64,22 +65,22 @@ impl Source {
             Self::Host => Path::new("/"),
         };
         loop {
-            // Half of an installation makes the job's own fail.
-            while into.is_some() && packages::are_changing(top) {
-                control.pause(LOOK)?;
+            // A snapshot of a half-finished installation would make the job's own installations fail.
+            while into.is_some() && packages::is_installing(top) {
+                control.pause(PACKAGE_POLL_INTERVAL)?;
             }
             let before = packages::stamp(top);
             let system =
                 if *self == Self::Host { System::host(top, &[host.state(), &templates]) } else { System::folder(top) };
             let seen = system.walk(into, control)?;
             // An error in one template must not leave the closed files readable in the others.
-            let mut withdrawn = Ok(());
+            let mut removed = Ok(());
             for template in store::all(&templates).iter().filter(|template| template.is_of_host) {
-                withdrawn = withdrawn.and(snapshot::withdraw(&template.folder.join(BASE), &seen.closed));
+                removed = removed.and(snapshot::remove_restricted(&template.folder.join(BASE), &seen.closed));
             }
-            withdrawn?;
+            removed?;
             match into {
-                Some(into) if packages::are_changing(top) || packages::stamp(top) != before => {
+                Some(into) if packages::is_installing(top) || packages::stamp(top) != before => {
                     fs::remove_dir_all(into)?
                 }
                 _ => return Ok(format!("{:x} {before}", seen.fingerprint)),
@@ -88,20 +89,19 @@ impl Source {
     }
 }
 
-/// Refuses a folder that has the agent's own in it or lies in that, under whichever name: `/` is one.
-pub(super) fn refuse_own(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
+/// Rejects a directory that contains the agent's state directory or is inside it, under any path. That includes `/`.
+pub(super) fn reject_state_overlap(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
-    let holds = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
-    if holds(folder, host.state()) || holds(host.state(), folder) {
-        let words =
-            format!("{setting}: {} holds the agent's state_dir or lies in it, with its secrets", folder.display());
-        return Err(io::Error::other(words));
+    let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
+    if contains(folder, host.state()) || contains(host.state(), folder) {
+        let message = format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
+        return Err(io::Error::other(message));
     }
     Ok(())
 }
 
-/// The command that unpacks an archive or an image into a folder.
-pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
+/// Returns the command that unpacks an archive or image into a directory.
+pub(super) fn unpack_command(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let has = |at: u64, magic: &[u8; 4]| {
         let mut found = [0; 4];
         io::Result::Ok(File::open(file)?.read_exact_at(&mut found, at).is_ok() && found == *magic)
@@ -110,18 +110,18 @@ pub(super) fn unpacking(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let image = r#"mkdir "$2.image" && mount -n -o loop,ro,nodev,nosuid "$1" "$2.image" && cp -a "$2.image/." "$2""#;
     let archive =
         r#"tar --extract --numeric-owner --same-permissions --xattrs-include=security.capability -f "$1" -C "$2""#;
-    let words = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
+    let arguments = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
     let paths = [file, into].map(|path| path.to_string_lossy().into_owned());
-    Ok(words.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
+    Ok(arguments.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
 }
 
-/// Refuses a base that is no system's `/`, and says what it mostly is instead.
+/// Rejects a base layer that is not a root file system, explaining the likely mistake.
 pub(super) fn check_base(base: &Path, from: &str) -> io::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| base.join(name).symlink_metadata().is_ok());
     let why = match () {
         () if has(&["bin", "usr", "sbin", "nix"]) => return Ok(()),
         () if has(&["manifest.json", "oci-layout"]) => "has layers, as `docker save` writes them: use `docker export`",
-        () => "has no bin or usr at its top, so it is no root file system",
+        () => "has no bin or usr directory at its top level, so it is not a root file system",
     };
     Err(io::Error::other(format!("root.from: {from} {why}")))
 }

@@ -1,14 +1,13 @@
-//! The supervisor's side of a job in namespaces: starts their first process, and speaks with it.
+//! The supervisor's side of a namespaced job: starts the init process and communicates with it.
 //!
-//! A user other than root may make them inside a user namespace, in which it keeps its own number and gets the rights to
-//! make the others; these are passed on to the first process as ambient ones, and no further.
+//! A non-root user can create the namespaces inside a user namespace, where it keeps its uid and gains the necessary
+//! capabilities. These are passed to init as ambient capabilities, and no further.
 //!
-//! Where an execution of the same lease runs, its namespaces are entered, and the process that is started is not their first.
+//! If another execution of the same lease is running, init joins its namespaces instead of being their first process.
 //!
-//! Invariants
-//! * The first process is this one's child, and the first one that this process starts.
+//! # Invariants
 //!
-//! Never here: what happens inside.
+//! * Init is this process's child, and the first one that it starts.
 
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
@@ -28,116 +27,118 @@ use crate::os::process::Id;
 use crate::os::{kernel, process};
 use crate::sandbox::{HelperTask, Launcher};
 
-/// The first process of a job's namespaces.
+/// The supervisor's handle to the init process of a job's namespaces.
 #[derive(Debug)]
 pub(crate) struct NamespaceInit {
-    /// Its number, as this process sees it.
+    /// The init process's pid, as seen by this process.
     pub(crate) pid: Pid,
-    line: Line,
-    /// Keeps the namespaces of another execution for as long as this one is in them.
+    socket: Socket,
+    /// Keeps another execution's namespaces alive while this one is in them.
     hold: Option<NamespaceHold>,
 }
 
 #[derive(Debug)]
-enum Line {
-    Waiting(OwnedFd),
-    Served(UnixStream),
+enum Socket {
+    Blocking(OwnedFd),
+    Async(UnixStream),
 }
 
 impl NamespaceInit {
-    /// Makes the namespaces and starts the job in them; returns when it runs, or is known not to.
+    /// Creates the namespaces and starts the job in them. Returns once the job is running or has failed to start.
     pub(super) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<Self, SpawnError> {
         let hold = spec.shared.as_deref().map(|path| SharedNamespaces::open(path).and_then(SharedNamespaces::hold));
         let hold = hold.transpose().map_err(SpawnError::Containment)?;
         let joins = hold.as_ref().map_or(spec.joins, |hold| hold.joined);
         let spec = ProcessSpec { joins, ..spec.clone() };
-        let (pid, line) = spawn_init(&spec, pipes).map_err(SpawnError::Containment)?;
-        let message = channel::receive_message(&line);
+        let (pid, socket) = spawn_init(&spec, pipes).map_err(SpawnError::Containment)?;
+        let message = channel::receive_message(&socket);
         if let Ok(Some(InitMessage::Started)) = message {
             if let (Some(hold), None) = (&hold, joins)
                 && let Ok(Some(first)) = process::read(pid.as_raw_nonzero().get())
             {
                 hold.name(first.id);
             }
-            return Ok(Self { pid, line: Line::Waiting(line), hold: hold.filter(|_| joins.is_some()) });
+            return Ok(Self { pid, socket: Socket::Blocking(socket), hold: hold.filter(|_| joins.is_some()) });
         }
-        // It ends at the end of its line, if nobody holds its namespaces, and is reaped here, before this process ends.
-        drop((line, hold));
-        let was_killed = ends_killed(pid);
-        Err(refusal(message.map_err(SpawnError::Containment)?, was_killed))
+        // Init exits when the channel closes, unless someone holds its namespaces. Reap it before this process exits.
+        drop((socket, hold));
+        let was_killed = wait_was_killed(pid);
+        Err(to_spawn_error(message.map_err(SpawnError::Containment)?, was_killed))
     }
 
-    /// The first process and the job's, as the host knows them.
+    /// Returns the IDs of the init process and the job's main process, as the host sees them.
     pub(crate) fn ids(&self) -> io::Result<(Option<Id>, Option<Id>)> {
         let id = |pid| Ok::<_, io::Error>(process::read(pid)?.map(|process| process.id));
         let own = self.pid.as_raw_nonzero().get();
-        // Listed by the thread that started them. Where the kernel has no such list the job is known as a descendant.
+        // Children are listed under the thread that started them. If the kernel has no such list, the job is still
+        // found as a descendant.
         let threads = fs::read_dir(format!("/proc/{own}/task")).into_iter().flatten().flatten();
         let mut children = threads.filter_map(|thread| kernel::text(thread.path().join("children")).ok());
         let job = children.find_map(|children| children.split_whitespace().next()?.parse().ok());
         Ok((id(own)?, job.map(id).transpose()?.flatten()))
     }
 
-    /// Lets the line be waited for; inside a runtime.
+    /// Makes the channel asynchronous. Must be called within a tokio runtime.
     pub(crate) fn serve(self) -> io::Result<Self> {
-        let line = match self.line {
-            Line::Waiting(line) => Line::Served(channel::into_stream(line)?),
-            served @ Line::Served(_) => served,
+        let socket = match self.socket {
+            Socket::Blocking(socket) => Socket::Async(channel::into_stream(socket)?),
+            served @ Socket::Async(_) => served,
         };
-        Ok(Self { pid: self.pid, line, hold: self.hold })
+        Ok(Self { pid: self.pid, socket, hold: self.hold })
     }
 
-    /// The next message; waits for ever once the line is at its end.
+    /// Waits for the next message. Never returns once the channel has closed.
     pub(crate) async fn next_message(&self) -> Option<InitMessage> {
-        let Line::Served(line) = &self.line else { return std::future::pending().await };
+        let Socket::Async(socket) = &self.socket else { return std::future::pending().await };
         loop {
-            if line.readable().await.is_err() {
+            if socket.readable().await.is_err() {
                 return std::future::pending().await;
             }
-            match line.try_io(Interest::READABLE, || channel::receive_message(line)) {
+            match socket.try_io(Interest::READABLE, || channel::receive_message(socket)) {
                 Ok(Some(message)) => return Some(message),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // Its end is seen as a child's.
+                // Init's exit is detected by reaping it instead.
                 Ok(None) | Err(_) => return std::future::pending().await,
             }
         }
     }
 
-    /// What was sent and not received yet, without waiting.
+    /// Returns a pending message, if there is one, without waiting.
     pub(crate) fn last_message(&self) -> Option<InitMessage> {
-        match &self.line {
-            Line::Served(line) => channel::receive_message(line).ok().flatten(),
-            Line::Waiting(_) => None,
+        match &self.socket {
+            Socket::Async(socket) => channel::receive_message(socket).ok().flatten(),
+            Socket::Blocking(_) => None,
         }
     }
 
-    /// Sends a signal to the job; one that has ended needs none.
+    /// Sends a signal to the job. A failure is only logged, since a job that has ended needs no signal.
     pub(crate) fn signal(&self, number: u8) {
-        let sent = match &self.line {
-            Line::Served(line) => channel::send_signal(line, number),
-            Line::Waiting(line) => channel::send_signal(line, number),
+        let sent = match &self.socket {
+            Socket::Async(socket) => channel::send_signal(socket, number),
+            Socket::Blocking(socket) => channel::send_signal(socket, number),
         };
         if let Err(error) = sent {
-            log::say(&format!("signal {number} is lost: {error}"));
+            log::say(&format!("cannot forward signal {number} to the job: {error}"));
         }
     }
 }
 
-/// Starts the first process, and sends it the job's spec.
+/// Starts the init process and sends it the job's spec.
 fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)> {
-    let (line, theirs) = channel::pair()?;
+    let (socket, theirs) = channel::pair()?;
     let mut command = Launcher::again().command(&HelperTask::Init {})?;
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
-    let entered = spec.joins.map_or_else(new_pids, join_pids);
+    let entered = spec.joins.map_or_else(create_pid_namespace, join_pid_namespace);
     entered.map_err(|error| trial::explained("namespaces", &error))?;
     let pid = spawn(&mut command)?;
     drop(command);
-    channel::send_spec(&line, spec, &pipes)?;
-    Ok((pid, line))
+    channel::send_spec(&socket, spec, &pipes)?;
+    Ok((pid, socket))
 }
 
-/// Why no job runs, by what the first process has said. `was_killed`: it was, as the kernel does for want of memory.
-fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
+/// Converts init's report into the reason that the job did not start. `was_killed` means that init got SIGKILL, as from
+/// the OOM killer.
+fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     let (words, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),
         Some(InitMessage::MissingInterpreter { explanation }) => return SpawnError::MissingInterpreter(explanation),
@@ -150,8 +151,8 @@ fn refusal(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     SpawnError::Containment(io::Error::new(kind, words))
 }
 
-/// Waits for a child's end. True if it was killed.
-fn ends_killed(pid: Pid) -> bool {
+/// Waits for a child to exit. Returns `true` if it was killed by SIGKILL.
+fn wait_was_killed(pid: Pid) -> bool {
     loop {
         match rustix::process::waitpid(Some(pid), WaitOptions::empty()) {
             Err(rustix::io::Errno::INTR) => {}
@@ -163,15 +164,15 @@ fn ends_killed(pid: Pid) -> bool {
 
 fn spawn(command: &mut Command) -> io::Result<Pid> {
     let pid = i32::try_from(command.spawn()?.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| io::Error::other("a child without a number"))
+    pid.ok_or_else(|| io::Error::other("the child process has no valid pid"))
 }
 
-/// What making and entering a view takes.
-const RIGHTS: &[CapabilitySet] =
+/// The capabilities needed to set up and enter a job's file system view.
+const VIEW_CAPABILITIES: &[CapabilitySet] =
     &[CapabilitySet::SYS_ADMIN, CapabilitySet::DAC_OVERRIDE, CapabilitySet::SETPCAP, CapabilitySet::SYS_CHROOT];
 
-/// From here on children of this process are in a pid namespace of their own.
-fn new_pids() -> io::Result<()> {
+/// Puts this process's future children in a new pid namespace.
+fn create_pid_namespace() -> io::Result<()> {
     let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
     if user.is_root() {
         return super::unshare(UnshareFlags::NEWPID);
@@ -181,24 +182,24 @@ fn new_pids() -> io::Result<()> {
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    pass_on_rights(RIGHTS)
+    keep_capabilities_on_exec(VIEW_CAPABILITIES)
 }
 
-/// From here on children of this process are in the pid namespace that has this first process.
-fn join_pids(first: Id) -> io::Result<()> {
-    shared::enter_pids(first)?;
+/// Puts this process's future children in the pid namespace of the process `first`.
+fn join_pid_namespace(first: Id) -> io::Result<()> {
+    shared::enter_pid_namespace(first)?;
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    pass_on_rights(RIGHTS)
+    keep_capabilities_on_exec(VIEW_CAPABILITIES)
 }
 
-/// Has the next process that is executed keep these rights over the user namespace.
-fn pass_on_rights(rights: &[CapabilitySet]) -> io::Result<()> {
+/// Lets the next executed program keep these capabilities in the user namespace.
+fn keep_capabilities_on_exec(capabilities: &[CapabilitySet]) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;
     rustix::thread::set_capabilities(None, sets)?;
-    for capability in rights {
+    for capability in capabilities {
         rustix::thread::configure_capability_in_ambient_set(*capability, true)?;
     }
     Ok(())
@@ -209,21 +210,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_pass_inside_may_pass_outside() {
-        let passes = |message, was_killed| match refusal(message, was_killed) {
+    fn transient_errors_in_init_stay_transient_in_the_supervisor() {
+        let passes = |message, was_killed| match to_spawn_error(message, was_killed) {
             SpawnError::Command(error) | SpawnError::Containment(error) => trial::may_pass(&error),
             SpawnError::MissingInterpreter(explanation) => panic!("{explanation}"),
         };
-        let (theirs, line) = channel::pair().unwrap();
+        let (theirs, socket) = channel::pair().unwrap();
         for sent in [true, false] {
-            // More than a message takes.
+            // The text is longer than a message can hold.
             let message = InitMessage::Uncontained { words: "x".repeat(10_000), passes: sent };
             channel::send_message(&theirs, &message).unwrap();
-            assert_eq!(passes(channel::receive_message(&line).unwrap(), false), sent);
+            assert_eq!(passes(channel::receive_message(&socket).unwrap(), false), sent);
         }
         let silent = |script: &str| {
             let pid = spawn(Command::new("sh").args(["-c", script])).unwrap();
-            passes(None, ends_killed(pid))
+            passes(None, wait_was_killed(pid))
         };
         assert!(silent("kill -9 $$"), "as for want of memory");
         assert!(!silent("exit 1") && !silent("kill -15 $$"));

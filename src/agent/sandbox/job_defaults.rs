@@ -1,9 +1,9 @@
-//! What the operator gives jobs of a host beside their containment: variables, groups, and limits of processes and memory.
+//! The settings that the operator gives a host's jobs apart from containment: environment variables, groups, and
+//! process and memory limits.
 //!
-//! Invariants
-//! * A group that the settings name exists when the agent starts.
+//! # Invariants
 //!
-//! Never here: what every job has anyway.
+//! * Every group named in the settings exists when the agent starts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,35 +14,35 @@ use std::time::Duration;
 use crate::config::{AgentConfig, WorkerConfig};
 
 mod limits {
-    /// Processes and threads of one worker's user: a fork bomb ends here. Twice what podman gives a container, so that a
-    /// parallel build with many threads fits.
-    pub(super) const PROCESSES: u64 = 4096;
-    /// The same for each core of a large host: as many processes as cores, each with a thread or two for every core.
+    /// The default limit on processes and threads for one worker's user, which stops fork bombs. It is twice Podman's
+    /// limit per container, so that a heavily threaded parallel build fits.
+    pub(super) const DEFAULT_PROCESS_LIMIT: u64 = 4096;
+    /// The default process limit per core on large hosts. It allows one process per core, each with one or two threads
+    /// per core.
     pub(super) const PROCESSES_PER_CORE: u64 = 256;
 }
 
-/// What jobs are given.
+/// The environment, groups and limits that the agent's settings give to jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobDefaults {
     processes: Option<u64>,
-    /// Bytes of memory of one worker's jobs; none for the host's.
+    /// The memory limit for one worker's jobs, in bytes, or `None` for no limit.
     pub(crate) memory: Option<u64>,
-    /// How long commands and output are kept after a job.
+    /// How long a job's commands and output are kept after it ends.
     pub(crate) output_kept: Duration,
     env: BTreeMap<String, String>,
     groups: Vec<u32>,
-    /// What single workers have beyond that, by name.
+    /// The additional environment variables and groups of individual workers, by worker name.
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
-    /// Variables that say what a worker is, by its name.
+    /// The variables that hold each worker's labels and annotations, by worker name.
     about: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl JobDefaults {
-    /// As the settings say; an error names a group that the host does not have.
+    /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have.
     pub(crate) fn of(config: &AgentConfig) -> io::Result<Self> {
         let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
-        let groups =
-            |names: &[String]| names.iter().map(|name| number_of(name, &table)).collect::<io::Result<Vec<_>>>();
+        let groups = |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
         let workers = config.workers.iter().map(|worker| {
             let own = (worker.env.clone(), groups(&worker.groups)?);
             Ok((worker.name.clone(), own))
@@ -58,31 +58,31 @@ impl JobDefaults {
         })
     }
 
-    /// Variables with the labels and annotations of a worker.
+    /// Returns the environment variables that hold a worker's labels and annotations.
     pub(crate) fn about(&self, worker: &str) -> BTreeMap<String, String> {
-        self.about.get(id(worker)).cloned().unwrap_or_default()
+        self.about.get(short_name(worker)).cloned().unwrap_or_default()
     }
 
-    /// Variables for jobs of a worker (`pools/{pool}/workers/{worker}`).
+    /// Returns the configured environment variables for the jobs of a worker (`pools/{pool}/workers/{worker}`).
     pub(crate) fn env(&self, worker: &str) -> BTreeMap<String, String> {
-        let own = self.workers.get(id(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
+        let own = self.workers.get(short_name(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
         let mut all = self.env.clone();
         all.extend(own);
         all
     }
 
-    /// Groups for jobs of a worker, sorted.
+    /// Returns the sorted supplementary groups for a worker's jobs.
     pub(crate) fn groups(&self, worker: &str) -> Vec<u32> {
-        let own = self.workers.get(id(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
+        let own = self.workers.get(short_name(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
         let mut all = [&self.groups, own].concat();
         all.sort_unstable();
         all.dedup();
         all
     }
 
-    /// Processes and threads that a worker's user may have.
+    /// Returns the maximum number of processes and threads for a worker's user.
     pub(crate) fn processes(&self) -> u64 {
-        // The answer takes a look at the groups around this process, and stays the same.
+        // Cache the count, since computing it reads this process's cgroups and the result does not change.
         static CORES: OnceLock<u64> = OnceLock::new();
         let cores = || *CORES.get_or_init(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
         self.processes.unwrap_or_else(|| processes_for(cores()))
@@ -90,33 +90,37 @@ impl JobDefaults {
 }
 
 fn processes_for(cores: u64) -> u64 {
-    (cores * limits::PROCESSES_PER_CORE).max(limits::PROCESSES)
+    (cores * limits::PROCESSES_PER_CORE).max(limits::DEFAULT_PROCESS_LIMIT)
 }
 
-/// What a job may have on the smallest host.
-pub(super) const LEAST_PROCESSES: u64 = limits::PROCESSES;
+/// The default process limit on the smallest hosts.
+pub(super) const MIN_PROCESS_LIMIT: u64 = limits::DEFAULT_PROCESS_LIMIT;
 
-/// `gpu-type` as `REMUDA_LABEL_GPU_TYPE`.
+/// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
+/// `REMUDA_LABEL_GPU_TYPE`.
 fn about(worker: &WorkerConfig) -> BTreeMap<String, String> {
-    let named = |kind: &str, (key, value): (&String, &String)| {
-        let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        (format!("REMUDA_{kind}_{}", key.chars().map(letter).collect::<String>()), value.clone())
+    let variable = |kind: &str, (key, value): (&String, &String)| {
+        let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        (format!("REMUDA_{kind}_{}", key.chars().map(normalize).collect::<String>()), value.clone())
     };
-    let labels = worker.labels.iter().map(|pair| named("LABEL", pair));
-    labels.chain(worker.annotations.iter().map(|pair| named("ANNOTATION", pair))).collect()
+    let labels = worker.labels.iter().map(|pair| variable("LABEL", pair));
+    labels.chain(worker.annotations.iter().map(|pair| variable("ANNOTATION", pair))).collect()
 }
 
-fn id(worker: &str) -> &str {
+fn short_name(worker: &str) -> &str {
     worker.rsplit('/').next().unwrap_or(worker)
 }
 
-/// The number of a group, by its name or by the number itself: a directory service's groups are in no file.
-fn number_of(name: &str, table: &str) -> io::Result<u32> {
+/// Resolves a group name to its ID. Numeric IDs are accepted too, because groups from a directory service are not in
+/// /etc/group.
+fn group_id(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));
     found.flatten().or_else(|| name.parse().ok()).ok_or_else(|| {
-        let words = format!("there is no group `{name}` in /etc/group; of a directory service's give the number");
-        io::Error::new(io::ErrorKind::NotFound, words)
+        let message = format!(
+            "there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID"
+        );
+        io::Error::new(io::ErrorKind::NotFound, message)
     })
 }
 
@@ -127,13 +131,13 @@ mod tests {
     #[test]
     fn groups_have_names_or_numbers() {
         let table = "root:x:0:\nkvm:x:106:\nrender:x:107:joe\n";
-        assert_eq!(number_of("render", table).unwrap(), 107);
-        assert_eq!(number_of("5000", table).unwrap(), 5000);
-        assert!(number_of("kvn", table).unwrap_err().to_string().contains("`kvn`"));
+        assert_eq!(group_id("render", table).unwrap(), 107);
+        assert_eq!(group_id("5000", table).unwrap(), 5000);
+        assert!(group_id("kvn", table).unwrap_err().to_string().contains("`kvn`"));
     }
 
     #[test]
-    fn a_worker_has_its_own_beyond_what_all_have() {
+    fn worker_settings_extend_and_override_host_settings() {
         let pairs = |pairs: &[(&str, &str)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let own = (pairs(&[("PROXY", "near"), ("GPU", "1")]), vec![7, 3]);
         let job_defaults = JobDefaults {
@@ -149,19 +153,19 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_s_labels_and_annotations_are_variables() {
+    fn labels_and_annotations_become_environment_variables() {
         let worker = WorkerConfig {
             labels: BTreeMap::from([("gpu-type".to_owned(), "a100".to_owned())]),
             annotations: BTreeMap::from([("example.com/serial".to_owned(), "R58 M1".to_owned())]),
             ..WorkerConfig::default()
         };
-        let told = about(&worker);
-        assert_eq!(told["REMUDA_LABEL_GPU_TYPE"], "a100");
-        assert_eq!(told["REMUDA_ANNOTATION_EXAMPLE_COM_SERIAL"], "R58 M1");
+        let variables = about(&worker);
+        assert_eq!(variables["REMUDA_LABEL_GPU_TYPE"], "a100");
+        assert_eq!(variables["REMUDA_ANNOTATION_EXAMPLE_COM_SERIAL"], "R58 M1");
     }
 
     #[test]
-    fn large_hosts_have_room_for_parallel_builds() {
+    fn process_limit_grows_with_core_count() {
         assert_eq!([2, 16, 128].map(processes_for), [4096, 4096, 32_768]);
     }
 }

@@ -1,12 +1,11 @@
-//! What of the containment a host can do, found out by doing it.
+//! Detects which kinds of containment a host supports, by trying them.
 //!
-//! A process of its own contains itself exactly as a job would be, and executes a path that cannot be one: below a file.
-//! The system refuses that with "not a folder" only after everything before it went well, so nothing is ever run.
+//! A helper process contains itself exactly as a job would, and then executes an impossible path, one below a regular
+//! file. The kernel only fails that with ENOTDIR if every earlier step succeeded, so nothing is ever run.
 //!
-//! Invariants
-//! * What is not tried with success is not used.
+//! # Invariants
 //!
-//! Never here: what is used instead.
+//! * A kind of containment is only used if its trial succeeded.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -21,15 +20,17 @@ use super::job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 use super::view::{PRIVATE, View};
 use crate::sandbox::{HelperTask, Launcher};
 
-/// Never a program, since it is below a file, and refused as nothing before it is.
-const NO_PROGRAM: &str = "/dev/null/program";
-/// The status of a trial that failed for a reason that may pass.
-const TRY_AGAIN: u8 = 75;
+/// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
+/// returns.
+const IMPOSSIBLE_PROGRAM: &str = "/dev/null/program";
+/// The exit code of a trial that failed for a transient reason.
+const TRANSIENT_EXIT_CODE: u8 = 75;
 
-/// Tries a containment in the agent's folder `state`; an error says what is not possible here.
+/// Tries a kind of containment, using scratch space in the agent's `state` directory. The error says what this host
+/// does not support.
 pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
     let scratch = state.join("trial");
-    // An agent that died in its trial left it.
+    // An agent that crashed during a trial may have left the directory behind.
     let clear = || match fs::remove_dir_all(&scratch) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -40,17 +41,19 @@ pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, names
         let view = View { hidden, shown, private: scratch.join("private"), home: work.clone(), ..View::default() };
         let view = namespaces.then_some(view);
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
-        let command = vec![NO_PROGRAM.to_owned()];
+        let command = vec![IMPOSSIBLE_PROGRAM.to_owned()];
         let spec = ProcessSpec { command, work, containment, ..ProcessSpec::default() };
         let mut tried = launcher.command(&HelperTask::Try { spec: Box::new(spec) })?;
-        let ended = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
-        let words = format!("{} ({})", String::from_utf8_lossy(&ended.stderr).trim(), ended.status);
-        let was_killed = ended.status.signal() == Some(Signal::KILL.as_raw());
-        match ended.status.code() {
+        let output = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
+        let message = format!("{} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status);
+        let was_killed = output.status.signal() == Some(Signal::KILL.as_raw());
+        match output.status.code() {
             Some(0) => Ok(()),
-            Some(code) if code == i32::from(TRY_AGAIN) => Err(io::Error::new(io::ErrorKind::Interrupted, words)),
-            None if was_killed => Err(io::Error::new(io::ErrorKind::Interrupted, words)),
-            Some(_) | None => Err(io::Error::other(words)),
+            Some(code) if code == i32::from(TRANSIENT_EXIT_CODE) => {
+                Err(io::Error::new(io::ErrorKind::Interrupted, message))
+            }
+            None if was_killed => Err(io::Error::new(io::ErrorKind::Interrupted, message)),
+            Some(_) | None => Err(io::Error::other(message)),
         }
     });
     clear().and(tried)
@@ -60,10 +63,11 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     let work = scratch.join("work");
     fs::create_dir_all(&work)?;
     for (_, name) in PRIVATE {
-        let folder = scratch.join("private").join(name);
-        fs::create_dir_all(&folder)?;
-        // As a job has it. Where the agent keeps its files to itself and its state below /tmp, it is on the way to all else.
-        super::hand_over(&folder, uid)?;
+        let directory = scratch.join("private").join(name);
+        fs::create_dir_all(&directory)?;
+        // Set the owner as for a real job. With a restrictive umask and a state directory under /tmp, every other path
+        // goes through this one.
+        super::hand_over(&directory, uid)?;
     }
     if uid.is_some() {
         super::enterable(scratch)?;
@@ -72,7 +76,7 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     Ok(work)
 }
 
-/// What the trial's process does.
+/// Runs the helper task that performs a containment trial.
 pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
     let null = || io::Result::Ok(fs::OpenOptions::new().write(true).open("/dev/null")?.into());
     let pipes = null().and_then(|stdout| Ok(JobPipes { stdin: None, stdout, stderr: null()? }));
@@ -80,19 +84,21 @@ pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
         Err(SpawnError::Command(error)) if error.raw_os_error() == Some(Errno::NOTDIR.raw_os_error()) => {
             ExitCode::SUCCESS
         }
-        Err(SpawnError::Command(error)) => failed(&format!("as another user: {error}"), may_pass(&error)),
-        Err(SpawnError::Containment(error)) => failed(&error.to_string(), may_pass(&error)),
-        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => failed("something was executed that is no program", false),
+        Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), may_pass(&error)),
+        Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), may_pass(&error)),
+        Ok(_) | Err(SpawnError::MissingInterpreter(_)) => {
+            report_failure("the trial unexpectedly executed a path that should not exist", false)
+        }
     }
 }
 
-fn failed(words: &str, passes: bool) -> ExitCode {
-    log::say(words);
-    if passes { ExitCode::from(TRY_AGAIN) } else { ExitCode::FAILURE }
+fn report_failure(message: &str, is_transient: bool) -> ExitCode {
+    log::say(message);
+    if is_transient { ExitCode::from(TRANSIENT_EXIT_CODE) } else { ExitCode::FAILURE }
 }
 
-/// Whether what failed may work in a moment: for want of memory, processes or open files. Namespaces are refused for good
-/// with "no space left", too.
+/// Returns `true` if an error may be transient, such as a lack of memory, processes or file descriptors. ENOSPC does
+/// not count, because it also means that namespaces are disabled.
 pub(crate) fn may_pass(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, OutOfMemory, TimedOut, WouldBlock};
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
@@ -100,7 +106,8 @@ pub(crate) fn may_pass(error: &io::Error) -> bool {
         || matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// An error with what was tried. The system's number, by which some are known to pass, does not outlast that; the kind does.
+/// Prefixes an error with the attempted operation. That loses the OS error number, so transient errors are marked with
+/// the kind `Interrupted`.
 pub(super) fn explained(what: impl fmt::Display, error: &io::Error) -> io::Error {
     let kind = if may_pass(error) { io::ErrorKind::Interrupted } else { error.kind() };
     io::Error::new(kind, format!("{what}: {error}"))
@@ -111,13 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_lacking_for_a_moment_passes() {
-        let passes = |errno: Errno| {
+    fn only_resource_shortages_count_as_transient() {
+        let is_transient = |errno: Errno| {
             let error = io::Error::from(errno);
             assert_eq!(may_pass(&explained("open /", &error)), may_pass(&error), "{error}");
             may_pass(&error)
         };
-        assert!([Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::INTR].into_iter().all(passes));
-        assert!(![Errno::PERM, Errno::NOSPC, Errno::INVAL, Errno::NOSYS].into_iter().any(passes));
+        assert!([Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::INTR].into_iter().all(is_transient));
+        assert!(![Errno::PERM, Errno::NOSPC, Errno::INVAL, Errno::NOSYS].into_iter().any(is_transient));
     }
 }

@@ -1,24 +1,24 @@
-//! What a job sees of the host's files: everything that its user may read, but places of its own where hosts collect dirt.
+//! Builds a job's view of the host's file system: everything that its user may read, but with private copies of the
+//! directories where leftovers accumulate.
 //!
-//! In a mount namespace of its own the job has a /tmp, a /var/tmp and a /dev/shm of its own, a /proc of its own
-//! processes, and of the agent's folder nothing but its own part. Folders keep their paths: where one lies below something
-//! hidden, or below a folder that the job's user may not enter, its way is built anew over the hidden part.
+//! In its mount namespace, the job has its own /tmp, /var/tmp and /dev/shm, a /proc with only its own processes, and
+//! only its own part of the agent's directory. Directories keep their paths. If one is below a hidden directory, or
+//! below one that the job's user may not enter, its parents are recreated on top of the hidden part.
 //!
 //! ```text
-//!   <lease>/tmp      ──> /tmp                  on disk: large files are usual there
+//!   <lease>/tmp      ──> /tmp                  on disk, since large files are common there
 //!   <lease>/var-tmp  ──> /var/tmp
-//!   tmpfs            ──> /dev/shm, the agent's folder, folders that the job's user may not enter
-//!                        /etc/passwd and group: the host's, with the job's user in them
-//!                        what a daemon answers for those tables, which knows nothing of that user
-//!   <lease>/work, home, run, $TMPDIR, further folders ──> their own paths
+//!   tmpfs            ──> /dev/shm, the agent's directory, directories that the job's user may not enter
+//!                        /etc/passwd and group: the host's, with the job's user added
+//!                        nscd's socket directory, since nscd does not know that user
+//!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
 //! ```
 //!
-//! Invariants
-//! * No mount made here or later by the job is seen outside the namespace; the host's own changes are seen inside.
-//! * What is to be shown is opened before anything is hidden, and no symlink is followed to it.
+//! # Invariants
 //!
-//! Never here: processes, users.
+//! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in.
+//! * Directories to expose are opened before anything is hidden, without following symlinks.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -36,151 +36,159 @@ use super::privileges::UMASK;
 use super::{trial, user_names};
 use crate::os::open;
 
-/// Where a job gets a folder of its own on disk, with its name in [`View::private`].
+/// The paths at which a job gets a private directory on disk, each with that directory's name in [`View::private`].
 pub(crate) const PRIVATE: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "var-tmp")];
-/// Where memory is shared by name.
+/// The directory that holds named shared memory.
 const SHARED_MEMORY: &str = "/dev/shm";
-/// Where a daemon answers for the tables of users: programs ask it first, and take its word that there is no such user.
-const NAME_SERVICE: &str = "/run/nscd";
-/// Where POSIX message queues are seen, if at all.
+/// The socket directory of the name service cache daemon. It is hidden because programs ask the daemon first and would
+/// be told that the job's user does not exist.
+const NSCD_DIRECTORY: &str = "/run/nscd";
+/// The mount point of POSIX message queues, on hosts that have one.
 const QUEUES: &str = "/dev/mqueue";
 
-/// The folders of a job's view.
+/// The directories to hide and expose in a job's mount namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct View {
-    /// The agent's own folder, which is hidden.
+    /// The agent's state directory, which is hidden.
     pub(crate) hidden: PathBuf,
-    /// What is shown at its own path.
+    /// The directories to expose at their own paths.
     pub(crate) shown: Vec<PathBuf>,
-    /// The folder of [`PRIVATE`].
+    /// The directory that contains the [`PRIVATE`] directories.
     pub(crate) private: PathBuf,
-    /// The user's home.
+    /// The home directory of the job's user.
     pub(crate) home: PathBuf,
-    /// Short paths at which shown folders are as well, each with the folder.
+    /// Additional short paths for exposed directories, as pairs of the short path and the directory.
     #[serde(default)]
     pub(crate) short_paths: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Enters namespaces for mounts and for IPC, and makes the view in them. `uid`: the job's user, where it is not this one.
+/// Enters new mount and IPC namespaces and builds the view in them. `uid` is the job's user, if that differs from the
+/// current one.
 pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
-    // Folders that are made here are on the job's way, whatever the agent's own umask is.
+    // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
-        .map_err(|error| said("unshare", Path::new("/"), error))?;
-    // Downwards only: what an operator unmounts does not stay busy in here.
+        .map_err(|error| path_error("unshare", Path::new("/"), error))?;
+    // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", flags).map_err(|error| said("no propagation", Path::new("/"), error.into()))?;
+    rustix::mount::mount_change("/", flags)
+        .map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
 
     let mut shown = Vec::new();
-    let short_paths = view.short_paths.iter().map(|(short, folder)| (short, folder));
-    for (point, folder) in view.shown.iter().map(|folder| (folder, folder)).chain(short_paths) {
-        shown.push((point.clone(), tree(folder)?));
+    let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
+    for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
+        shown.push((point.clone(), clone_tree(directory)?));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let mut own = Vec::new();
     for (point, name) in PRIVATE {
-        if let Some(point) = folder_at(point) {
-            own.push((point, tree(&view.private.join(name))?));
+        if let Some(point) = resolve_directory(point) {
+            own.push((point, clone_tree(&view.private.join(name))?));
         }
     }
-    let memory = folder_at(SHARED_MEMORY);
-    let covers = covers(view, uid.is_some())?;
+    let memory = resolve_directory(SHARED_MEMORY);
+    let directories_to_hide = directories_to_hide(view, uid.is_some())?;
 
-    for (point, tree) in &own {
-        place(tree, point)?;
+    for (point, clone_tree) in &own {
+        attach(clone_tree, point)?;
     }
-    let in_place = |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
+    let is_already_covered =
+        |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
     if let Some(memory) = &memory {
         mount("tmpfs", memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
-    for cover in covers.iter().filter(|cover| !in_place(cover)) {
+    for cover in directories_to_hide.iter().filter(|cover| !is_already_covered(cover)) {
         mount("tmpfs", cover, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755")?;
     }
     if let Some(uid) = uid {
-        if let Some(service) = folder_at(NAME_SERVICE) {
+        if let Some(service) = resolve_directory(NSCD_DIRECTORY) {
             match mount("tmpfs", &service, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755") {
-                // The daemon has just ended.
+                // The daemon has just exited.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 mounted => mounted?,
             }
         }
-        fs::create_dir_all(&view.hidden).map_err(|error| said("make", &view.hidden, error))?;
+        fs::create_dir_all(&view.hidden).map_err(|error| path_error("make", &view.hidden, error))?;
         for (table, copy) in user_names::write(&view.hidden, uid, &view.home)? {
-            place(&file(&copy)?, &table)?;
-            // What is in place needs no name elsewhere.
+            attach(&clone_file(&copy)?, &table)?;
+            // The bind mount keeps the copy alive, so its name can go.
             fs::remove_file(&copy)?;
         }
     }
-    for (point, tree) in &shown {
-        // Within what was covered; elsewhere it is there.
-        fs::create_dir_all(point).map_err(|error| said("way to", point, error))?;
-        place(tree, point)?;
+    for (point, clone_tree) in &shown {
+        // This only creates directories under a hidden path. Elsewhere they already exist.
+        fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
+        attach(clone_tree, point)?;
     }
-    if let Some(queues) = folder_at(QUEUES) {
+    if let Some(queues) = resolve_directory(QUEUES) {
         mount("mqueue", &queues, MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")?;
     }
     mount("proc", Path::new("/proc"), MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")
 }
 
-/// What is hidden: the agent's folder, and of each shown folder's way the outermost part that others may not enter. The
-/// outermost ones only: one cover hides what is below.
-fn covers(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
-    let mut covers = BTreeSet::from([view.hidden.clone()]);
-    for folder in view.shown.iter().filter(|_| others) {
-        let mut way: Vec<&Path> = folder.ancestors().skip(1).collect();
-        way.reverse();
-        for part in way {
-            if fs::metadata(part).map_err(|error| said("way to", folder, error))?.mode() & 0o001 == 0 {
+/// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
+/// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
+fn directories_to_hide(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
+    let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
+    for directory in view.shown.iter().filter(|_| others) {
+        let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
+        ancestors.reverse();
+        for part in ancestors {
+            if fs::metadata(part).map_err(|error| path_error("way to", directory, error))?.mode() & 0o001 == 0 {
                 if part == Path::new("/") {
-                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "/ is closed to other users"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::PermissionDenied,
+                        "other users are not allowed to enter /",
+                    ));
                 }
-                covers.insert(part.to_path_buf());
+                directories_to_hide.insert(part.to_path_buf());
                 break;
             }
         }
     }
-    let all = covers.clone();
-    covers.retain(|cover| !all.iter().any(|other| other != cover && cover.starts_with(other)));
-    Ok(covers)
+    let all = directories_to_hide.clone();
+    directories_to_hide.retain(|cover| !all.iter().any(|other| other != cover && cover.starts_with(other)));
+    Ok(directories_to_hide)
 }
 
-/// A folder by a name that may be a symlink of the host's; none if it is not there.
-fn folder_at(name: &str) -> Option<PathBuf> {
+/// Resolves a host directory that may be a symlink. Returns `None` if it does not exist.
+fn resolve_directory(name: &str) -> Option<PathBuf> {
     fs::canonicalize(name).ok().filter(|path| path.is_dir())
 }
 
-/// A folder with all mounts below it, in no place yet.
-fn tree(folder: &Path) -> io::Result<OwnedFd> {
+/// Returns a detached clone of a directory and all the mounts below it.
+fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
-    let opened = match open::open_folder(folder, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(folder, false),
+    let opened = match open::open_folder(directory, true) {
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
         opened => opened,
     };
-    let opened = opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| said("open", folder, error))?;
+    let opened =
+        opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| path_error("open", directory, error))?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
-    rustix::mount::open_tree(&opened, c"", flags).map_err(|error| said("copy", folder, error.into()))
+    rustix::mount::open_tree(&opened, c"", flags).map_err(|error| path_error("copy", directory, error.into()))
 }
 
-/// A file, in no place yet.
-fn file(path: &Path) -> io::Result<OwnedFd> {
+/// Returns a detached bind mount of a file.
+fn clone_file(path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
-    rustix::mount::open_tree(CWD, path, flags).map_err(|error| said("copy", path, error.into()))
+    rustix::mount::open_tree(CWD, path, flags).map_err(|error| path_error("copy", path, error.into()))
 }
 
-fn place(tree: &OwnedFd, point: &Path) -> io::Result<()> {
-    let placed = rustix::mount::move_mount(tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
-    placed.map_err(|error| said("place", point, error.into()))
+fn attach(clone_tree: &OwnedFd, point: &Path) -> io::Result<()> {
+    let placed = rustix::mount::move_mount(clone_tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+    placed.map_err(|error| path_error("place", point, error.into()))
 }
 
 fn mount(kind: &str, point: &Path, flags: MountFlags, options: &str) -> io::Result<()> {
     let options = std::ffi::CString::new(options)?;
     let mounted = rustix::mount::mount(kind, point, kind, flags, options.as_c_str());
-    mounted.map_err(|error| said(kind, point, error.into()))
+    mounted.map_err(|error| path_error(kind, point, error.into()))
 }
 
-fn said(what: &str, path: &Path, error: io::Error) -> io::Error {
+fn path_error(what: &str, path: &Path, error: io::Error) -> io::Error {
     trial::explained(format_args!("{what} {}", path.display()), &error)
 }

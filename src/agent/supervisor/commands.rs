@@ -1,12 +1,12 @@
-//! The commands of a job and their output, for those who only look: while its lease lasts, and afterwards in the host's archive.
+//! Gives read-only access to a job's commands and output, both during its lease and afterwards from the host's archive.
 //!
-//! Output moves there segment by segment, so a reader looks in the lease's folder first and then in the archive, and misses none.
+//! Output moves to the archive one segment at a time. A reader checks the lease's directory first and the archive
+//! second, so it misses nothing. `host::archive` decides how much is kept.
 //!
-//! Invariants
+//! # Invariants
+//!
 //! * Nothing here takes a lock that a job waits for.
-//! * Neither the environment nor what was shown at a terminal is kept or given out.
-//!
-//! Never here: who may look; how much is kept, see `host::archive`.
+//! * A job's environment and terminal output are never archived or returned.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -25,20 +25,20 @@ use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
-/// What the ids of visitors' commands begin with.
+/// The prefix of the execution IDs of visitors' commands.
 pub(crate) const VISITOR: &str = "visit-";
-/// The id of the copy that makes the results of a detached job.
+/// The execution ID of the copy that collects a detached job's results.
 pub(crate) const RESULTS: &str = "remuda-results";
-/// In the folder of a lease that the agent has taken over.
+/// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
 pub(crate) const DETACHED: &str = "detached.json";
 
 mod limits {
-    /// Commands with an id that are listed and kept: the last ones.
-    pub(super) const COMMANDS: usize = 100;
-    /// Bytes of each command's words.
-    pub(super) const WORDS: usize = 4 << 10;
-    /// What a folder or a small file takes of a disk.
-    pub(super) const BLOCK: u64 = 4 << 10;
+    /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
+    pub(super) const MAX_COMMANDS: usize = 100;
+    /// The maximum number of bytes kept of each command's arguments.
+    pub(super) const MAX_ARGUMENT_BYTES: usize = 4 << 10;
+    /// The estimated disk usage of a directory or small file.
+    pub(super) const BLOCK_BYTES: u64 = 4 << 10;
 }
 
 /// The content of `detached.json`: what the agent needs to see a detached job through.
@@ -57,33 +57,34 @@ impl DetachedJob {
     }
 }
 
-/// `job.json`.
+/// A summary of a job and its commands, archived as `job.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobRecord {
     worker: String,
     job: String,
-    /// Of the lease's secret, by which its holder reads.
+    /// The SHA-256 hash of the lease's secret, which authorizes its holder to read the output.
     pub(crate) secret_sha256: Vec<u8>,
-    /// In the order of their start.
+    /// The job's commands, in the order in which they started.
     pub(crate) commands: Vec<CommandRecord>,
     #[serde(flatten)]
     weight: Weight,
-    /// It was read from the archive.
+    /// Whether this record was read from the archive.
     #[serde(skip)]
     pub(crate) is_archived: bool,
 }
 
-/// One command of a job.
+/// A summary of one of a job's commands.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CommandRecord {
-    /// None for the lease's own.
+    /// The execution ID, or `None` for the lease's main command.
     pub(crate) id: Option<String>,
-    /// For results the paths, whole, as `transfer::to_text` writes them.
+    /// The command and its arguments. For a results copy, these are the untruncated paths as encoded by
+    /// `transfer::to_text`.
     pub(crate) words: Vec<String>,
     pub(crate) started_unix_ms: u64,
     pub(crate) running: bool,
     pub(crate) exit: Option<Exit>,
-    /// Of standard output and error.
+    /// The lengths of standard output and standard error.
     pub(crate) bytes: [u64; 2],
     pub(crate) readable: bool,
     pub(crate) is_results: bool,
@@ -91,19 +92,19 @@ pub(crate) struct CommandRecord {
 
 const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
-/// What is known of a lease's job; none if it ran no command, or nothing was kept.
+/// Returns the record of a lease's job, or `None` if it ran no command or nothing was kept.
 pub(crate) fn of(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     if let Some(kept) = archived(lease) {
         return Ok(Some(kept));
     }
     let live = live(lease)?;
-    // The lease's folder may have gone while it was read.
+    // Check the archive again, since the lease's directory may have been removed while we read it.
     Ok(archived(lease).or(live))
 }
 
 fn archived(lease: &LeasePaths) -> Option<JobRecord> {
-    // A power cut may have left a part of it.
-    let kept: JobRecord = record::read(&kept_folder(&lease.execution(None)).join(RECORD)).ok()??;
+    // A power cut may have left the record incomplete.
+    let kept: JobRecord = record::read(&archive_directory(&lease.execution(None)).join(RECORD)).ok()??;
     (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
 }
 
@@ -112,7 +113,7 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR)));
     let started =
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
-    // The lease's own command stays the first.
+    // Keep the lease's main command first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
     for one in &all {
@@ -127,7 +128,7 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             is_archived: false,
         });
         job.commands.push(command);
-        if job.commands.len() > limits::COMMANDS {
+        if job.commands.len() > limits::MAX_COMMANDS {
             break;
         }
     }
@@ -135,13 +136,13 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     Ok(job)
 }
 
-/// None for a copy, and for what was not started.
+/// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
 fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandRecord>> {
     let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
     let words = match &spec.helper {
-        None => cut(spec.command.iter().cloned()),
-        Some(HelperWork::Command) => cut(spec.command.iter().map(lossy)),
+        None => truncate_arguments(spec.command.iter().cloned()),
+        Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
         Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
         Some(HelperWork::Copy(_)) => return Ok(None),
     };
@@ -152,7 +153,7 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
         ExecutionState::Lost { .. } => (false, None),
     };
     let [stdout, stderr] = STREAMS.map(|stream| spool::end(&stream.path(execution)));
-    let there = [stdout?, stderr?];
+    let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
         id: spec.execution.clone(),
@@ -160,41 +161,43 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
         started_unix_ms: supervisor_record(execution).ok().flatten().map_or(0, |record| record.since_unix_ms),
         running,
         exit,
-        bytes: [there[0].max(at_end[0]), there[1].max(at_end[1])],
-        readable: spec.terminal.is_none() && (there != [0; 2] || at_end == [0; 2]),
+        bytes: [on_disk[0].max(at_end[0]), on_disk[1].max(at_end[1])],
+        readable: spec.terminal.is_none() && (on_disk != [0; 2] || at_end == [0; 2]),
         is_results,
     }))
 }
 
-fn cut(words: impl Iterator<Item = String>) -> Vec<String> {
-    let (mut kept, mut room) = (Vec::new(), limits::WORDS);
+fn truncate_arguments(words: impl Iterator<Item = String>) -> Vec<String> {
+    let (mut kept, mut remaining) = (Vec::new(), limits::MAX_ARGUMENT_BYTES);
     for word in words {
-        if word.len() >= room {
-            kept.push(format!("{}…", &word[..word.floor_char_boundary(room)]));
+        if word.len() >= remaining {
+            kept.push(format!("{}…", &word[..word.floor_char_boundary(remaining)]));
             break;
         }
-        room -= word.len() + 1;
+        remaining -= word.len() + 1;
         kept.push(word);
     }
     kept
 }
 
-/// Where the archive has an execution's output.
-fn kept_folder(execution: &LeasePaths) -> PathBuf {
+/// Returns the archive directory for an execution's output.
+fn archive_directory(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().folder_of(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
-/// Up to `max` bytes of an execution's output from `offset` on, or from the next byte that is still there.
+/// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
 pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
-    let places = [stream.path(execution), kept_folder(execution).join(stream.name())];
+    let locations = [stream.path(execution), archive_directory(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
-    for place in &places {
-        begins.extend(spool::segments(place)?);
+    for location in &locations {
+        begins.extend(spool::segments(location)?);
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
-        let Some(file) = places.iter().find_map(|place| open(&spool::path_of(place, *begin))) else { continue };
+        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else {
+            continue;
+        };
         let (offset, length) = (offset.max(*begin), file.metadata()?.len());
         let mut data =
             vec![0; usize::try_from((begin + length).saturating_sub(offset)).map_or(max, |left| left.min(max))];
@@ -212,45 +215,46 @@ fn open(segment: &Path) -> Option<File> {
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
-/// Moves commands and output of the leases up to `run` to the archive. What cannot be kept goes with its lease, and fails nothing.
+/// Moves the commands and output of all leases up to the token `run` into the archive. Failures are only logged, and
+/// the output is then deleted with its lease.
 pub(crate) fn keep(roots: &Roots, run: u64) {
     if !roots.host().keeps_output() {
         return;
     }
     for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
-        if let Err(error) = keep_one(&roots.lease(epoch)) {
-            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot keep the output of a job");
+        if let Err(error) = archive_job(&roots.lease(epoch)) {
+            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot archive a job's output");
         }
     }
 }
 
-fn keep_one(lease: &LeasePaths) -> io::Result<()> {
+fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = of(lease)? else { return Ok(()) };
-    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK);
+    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK_BYTES);
     for command in &mut job.commands {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
         for stream in STREAMS.into_iter().filter(|_| command.readable) {
-            let (from, to) = (stream.path(&execution), kept_folder(&execution).join(stream.name()));
+            let (from, to) = (stream.path(&execution), archive_directory(&execution).join(stream.name()));
             for begin in spool::segments(&from)? {
-                let found = fs::symlink_metadata(spool::path_of(&from, begin))?;
+                let found = fs::symlink_metadata(spool::segment_path(&from, begin))?;
                 if found.is_file() {
                     (inodes, bytes) = (inodes + 1, bytes + found.blocks() * 512);
-                    moves.push((spool::path_of(&from, begin), spool::path_of(&to, begin)));
+                    moves.push((spool::segment_path(&from, begin), spool::segment_path(&to, begin)));
                 }
             }
         }
         if command.id.is_some() && moves.len() > before {
-            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK);
+            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK_BYTES);
         }
     }
     let unread = lease.folder().join(DETACHED).exists();
     lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
-        // Else an earlier cleaning run has written it, when all was still there.
+        // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {
-            let is_well = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
-            let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(is_well));
+            let succeeded = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
+            let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(succeeded));
             job.weight = Weight { ended: archive::now(), bytes, inodes, failed };
             record::write_unsynced(&folder.join(RECORD), &job)?;
         }

@@ -1,10 +1,8 @@
-//! Reading a stream in order while it is written, without losing any of it.
+//! Reads a stream in order while it is being written, without losing any data.
 //!
-//! A follower holds a shared lock on the segment that has its next byte. The writer drops nothing that is locked: at its
-//! limit it waits, and with it the job, as with a pipe. The kernel releases the lock when the reader's process ends,
-//! however that happens, so the writer never waits for a reader that is gone.
-//!
-//! Never here: waiting for more.
+//! A follower holds a shared lock on the segment that has its next byte. The writer never drops a locked segment. At
+//! its size limit it waits instead, which blocks the job as a full pipe would. The kernel releases the lock however the
+//! reader's process ends, so the writer never waits for a dead reader.
 
 use std::fs::File;
 use std::io;
@@ -16,49 +14,49 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
 use super::limits;
-use super::spool::{Chunk, path_of, segments};
+use super::spool::{Chunk, segment_path, segments};
 use crate::os::file_lock;
 use crate::os::file_lock::Lock;
 
-/// Follows a stream.
+/// A reader that keeps the writer from dropping the part of a stream that it has not read.
 #[derive(Debug)]
 pub(crate) struct Follower {
     stream: PathBuf,
-    /// The next byte to read.
+    /// The offset of the next byte to read.
     offset: u64,
-    /// The segment that has it or will have it: where it begins, and the file, which is locked.
+    /// The start offset and locked file of the segment that has, or will have, the next byte.
     segment: Option<(u64, LockedFile)>,
 }
 
 impl Follower {
-    /// Follows from `offset` on, or from the first byte after it that was kept.
+    /// Creates a follower that starts at `offset`, or at the next byte that still exists.
     pub(crate) fn new(stream: PathBuf, offset: u64) -> Self {
         Self { stream, offset, segment: None }
     }
 
-    /// The offset after what was read.
+    /// Returns the offset just past the last byte read.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Where the segment begins that is kept for this follower.
+    /// Returns the start offset of the segment that this follower has locked.
     pub(crate) fn segment(&self) -> Option<u64> {
         self.segment.as_ref().map(|(begin, _)| *begin)
     }
 
-    /// The next bytes, at most `max`; `None`: nothing yet.
+    /// Reads up to `max` bytes. Returns `None` if no data is available yet.
     pub(crate) fn next(&mut self, max: usize) -> io::Result<Option<Chunk>> {
         loop {
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
-            let Some(next) = self.following()? else { return Ok(None) };
-            // Nothing is added to a segment once there is a later one, but something may have been just before.
+            let Some(next) = self.next_segment_offset()? else { return Ok(None) };
+            // A segment stops growing once a later one exists, but it may have grown since our last read.
             if let Some(chunk) = self.read(max)? {
                 return Ok(Some(chunk));
             }
-            // Locked before the last one is let go: the writer drops segments in their order.
-            if let Some(file) = locked(&path_of(&self.stream, next))? {
+            // Lock the next segment before releasing the current one, because the writer drops segments in order.
+            if let Some(file) = lock_segment(&segment_path(&self.stream, next))? {
                 self.offset = self.offset.max(next);
                 self.segment = Some((next, file));
             }
@@ -83,12 +81,12 @@ impl Follower {
         Ok(Some(Chunk { offset, data }))
     }
 
-    /// Where the segment to read next begins.
-    fn following(&self) -> io::Result<Option<u64>> {
+    /// Returns the start offset of the segment to read next.
+    fn next_segment_offset(&self) -> io::Result<Option<u64>> {
         let segments = segments(&self.stream)?;
         Ok(match &self.segment {
             Some((current, file)) if file.metadata()?.nlink() > 0 => segments.into_iter().find(|begin| begin > current),
-            // An empty one is replaced where the disk is full.
+            // An empty segment may have been replaced because the disk was full.
             Some(_) | None => {
                 let after = segments.partition_point(|begin| *begin <= self.offset);
                 segments.get(after.saturating_sub(1)).copied()
@@ -97,20 +95,20 @@ impl Follower {
     }
 }
 
-/// The segment, locked against being dropped; `None`: it was dropped before.
-fn locked(path: &Path) -> io::Result<Option<LockedFile>> {
+/// Opens a segment and locks it against being dropped. Returns `None` if it was already dropped.
+fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    file_lock::lock(&file, Lock::Shared, limits::LOCKED)?;
+    file_lock::lock(&file, Lock::Shared, limits::LOCK_TIMEOUT)?;
     let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
-/// The segment, if no reader follows it; none can begin to before the lock is released.
-pub(super) fn unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
+/// Locks a segment exclusively, so that no reader can start following it. Returns `None` if one already is.
+pub(super) fn lock_if_unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(LockedFile(file))),
@@ -126,7 +124,7 @@ mod tests {
     use super::super::spool::Writer;
     use super::*;
 
-    /// Reads all that is there now.
+    /// Reads all the data that is currently available.
     fn follow(follower: &mut Follower) -> Vec<u8> {
         let mut all = Vec::new();
         while let Some(chunk) = follower.next(7).unwrap() {
@@ -146,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_waits_for_who_follows_and_all_arrives() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn writer_waits_for_the_slowest_follower() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         let (mut slow, mut fast) = (Follower::new(stream.clone(), 0), Follower::new(stream.clone(), 0));
         assert_eq!(slow.next(7).unwrap(), None, "nothing yet");
@@ -168,24 +166,24 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_is_gone_holds_up_no_writer_while_a_process_is_being_started() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn dropped_follower_unblocks_the_writer_despite_a_duplicated_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
         let mut follower = Follower::new(stream, 0);
         follower.next(1).unwrap().unwrap();
         fill(&mut writer, &mut 1);
-        // As a child has it between `fork` and `exec`.
+        // Duplicate the descriptor, as a child process does between `fork` and `exec`.
         let _copy = follower.segment.as_ref().unwrap().1.try_clone().unwrap();
         drop(follower);
         assert!(writer.room() > 0);
     }
 
     #[test]
-    fn what_is_appended_without_room_is_kept_for_who_follows() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
+    fn data_appended_over_the_limit_is_kept_for_followers() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
         let mut writer = Writer::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
         let mut follower = Follower::new(stream, 0);
@@ -197,10 +195,10 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_away_finds_what_it_had_not_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let stream = folder.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap().patient(Duration::from_secs(3600));
+    fn returning_reader_finds_its_unread_data() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
+        let mut writer = Writer::open(&stream, 10, 30).unwrap().with_reader_timeout(Duration::from_secs(3600));
         let mut next = 0;
         assert_eq!(fill(&mut writer, &mut next), 30);
         let mut back = Follower::new(stream, 5);

@@ -1,14 +1,13 @@
-//! From the stream of input to the job: into its pipe, or typed at its terminal.
+//! Feeds the input stream to the job, through its pipe or its terminal.
 //!
 //! ```text
-//!   in.N ──the pages themselves──> pipe        as many as it has room for; woken once the job has read some
-//!        ──written────────────────> terminal, and a pipe where the filesystem cannot pass pages on
+//!   in.N ──splice──> pipe        as much as fits; woken once the job has read some
+//!        ──write───> terminal, or a pipe if the filesystem does not support splice
 //! ```
 //!
-//! Invariants
-//! * The job finds the end of its input only after everything before it.
+//! # Invariants
 //!
-//! Never here: when to look.
+//! * The job only sees the end of its input after all the data before it.
 
 use std::fs::File;
 use std::io;
@@ -19,174 +18,174 @@ use rustix::fs::{Mode, OFlags};
 use tokio::net::unix::pipe;
 
 use super::consumer::Consumer;
-use super::streams::{END, INPUT, READ};
+use super::streams::{INPUT_END_MARKER, INPUT_READ_MARKER, INPUT_STREAM};
 use crate::os::record;
 
 mod limits {
-    /// Bytes that are written at once where pages cannot be passed on. A pipe has room for a whole page or for nothing.
-    pub(super) const PIECE: usize = 4 << 10;
-    /// What the pipe of a job holds that is given more than an ordinary pipe takes: so much the less often do the two sides
-    /// wait for each other. Unprivileged users have 64 MiB for all their pipes.
-    pub(super) const PIPE: usize = 256 << 10;
+    /// The number of bytes per write when `splice` is unavailable. A pipe has room for either a whole page or nothing.
+    pub(super) const WRITE_CHUNK_BYTES: usize = 4 << 10;
+    /// The enlarged pipe size for a job whose input fills a default pipe, so that each side waits for the other less
+    /// often. An unprivileged user has 64 MiB for all its pipes.
+    pub(super) const LARGE_PIPE_BYTES: usize = 256 << 10;
 }
 
-/// What Ctrl-D types: the end of input, to a program that reads lines from a terminal.
+/// The Ctrl-D character, which signals the end of input to a program that reads lines from a terminal.
 const END_OF_TRANSMISSION: u8 = 4;
 
-/// What the job is given.
+/// The state of a job's standard input.
 pub(super) struct Input {
-    folder: PathBuf,
+    directory: PathBuf,
     pipe: Option<pipe::Sender>,
-    /// Whether that is a terminal, which stays open: the end of input is typed there, once.
-    typing: Option<TypedEnd>,
+    /// Set if the input is a terminal. A terminal stays open, so the end of input is sent as a single Ctrl-D.
+    terminal_eof: Option<TerminalEof>,
     stream: Consumer,
-    /// How many of the next bytes are known to be there.
-    known: u64,
-    /// Whether the pipe was made larger, or was to be.
+    /// The number of bytes known to be ready in the stream.
+    ready_bytes: u64,
+    /// Whether we have already tried to enlarge the pipe.
     is_large: bool,
-    /// The pipe again once its end for writing is closed: what the job leaves in it is counted.
-    rest: Option<File>,
-    /// How much the job had read when it closed its input.
+    /// A read handle to the pipe, opened when the write end closes, for counting the bytes that the job leaves unread.
+    read_end: Option<File>,
+    /// The number of bytes that the job had read when it closed its input.
     read: Option<u64>,
-    /// Whether it is on record that it has read something.
-    read_noted: bool,
+    /// Whether we have recorded that the job read some input.
+    is_read_recorded: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TypedEnd {
-    ToCome,
+enum TerminalEof {
+    NotYet,
     Due,
-    Typed,
+    Sent,
 }
 
 impl Input {
-    pub(super) fn new(folder: &Path) -> Self {
+    pub(super) fn new(directory: &Path) -> Self {
         Self {
-            folder: folder.to_path_buf(),
+            directory: directory.to_path_buf(),
             pipe: None,
-            typing: None,
-            stream: Consumer::new(folder.join(INPUT)),
-            known: 0,
+            terminal_eof: None,
+            stream: Consumer::new(directory.join(INPUT_STREAM)),
+            ready_bytes: 0,
             is_large: false,
-            rest: None,
+            read_end: None,
             read: None,
-            read_noted: false,
+            is_read_recorded: false,
         }
     }
 
-    /// Types input at the job's terminal.
-    pub(super) fn begin_typing(&mut self, terminal: pipe::Sender) {
-        (self.pipe, self.typing) = (Some(terminal), Some(TypedEnd::ToCome));
+    /// Starts sending input to the job's terminal.
+    pub(super) fn begin_terminal(&mut self, terminal: pipe::Sender) {
+        (self.pipe, self.terminal_eof) = (Some(terminal), Some(TerminalEof::NotYet));
     }
 
-    /// Gives input to the job through this pipe.
+    /// Starts sending input to the job through this pipe.
     pub(super) fn begin(&mut self, pipe: pipe::Sender) {
         self.pipe = Some(pipe);
     }
 
-    /// Whether the job may be given more.
+    /// Returns `true` if more input can be sent to the job.
     pub(super) fn is_open(&self) -> bool {
         self.pipe.is_some()
     }
 
-    /// Whether it goes to a terminal.
-    pub(super) fn is_typed(&self) -> bool {
-        self.typing.is_some()
+    /// Returns `true` if the input goes to a terminal.
+    pub(super) fn is_terminal_input(&self) -> bool {
+        self.terminal_eof.is_some()
     }
 
     pub(super) fn has_pending(&self) -> bool {
-        self.pipe.is_some() && (self.known > 0 || self.typing == Some(TypedEnd::Due))
+        self.pipe.is_some() && (self.ready_bytes > 0 || self.terminal_eof == Some(TerminalEof::Due))
     }
 
-    /// How many bytes the job has read.
+    /// Returns the number of bytes that the job has read.
     pub(super) fn read(&self) -> u64 {
         let given = self.stream.offset();
-        if self.typing.is_some() {
-            // What was typed is gone from here, whether or not it was read.
+        if self.terminal_eof.is_some() {
+            // We cannot tell how much of a terminal's input was read, so count all of it.
             return given;
         }
-        let left = match (&self.pipe, &self.rest) {
+        let left = match (&self.pipe, &self.read_end) {
             (Some(pipe), _) => rustix::io::ioctl_fionread(pipe),
-            (None, Some(rest)) => rustix::io::ioctl_fionread(rest),
+            (None, Some(read_end)) => rustix::io::ioctl_fionread(read_end),
             (None, None) => Ok(0),
         };
         self.read.unwrap_or_else(|| given.saturating_sub(left.unwrap_or(0)))
     }
 
-    /// Looks for more, and for the end.
-    pub(super) fn look(&mut self) {
-        if !self.read_noted && self.read() > 0 {
-            // Where it cannot be written, the caller goes on waiting, and the job has what it was given.
-            self.read_noted = record::private(&self.folder.join(READ)).is_ok();
+    /// Checks the stream for new data and for the end of input.
+    pub(super) fn poll(&mut self) {
+        if !self.is_read_recorded && self.read() > 0 {
+            // If this cannot be written, the client keeps waiting, but the job still gets its input.
+            self.is_read_recorded = record::private(&self.directory.join(INPUT_READ_MARKER)).is_ok();
         }
         if self.pipe.is_none() || self.has_pending() {
             return;
         }
-        // The end is looked for first: it is written after everything else.
-        let ended = self.folder.join(END).exists();
+        // Check for the end marker first, because it is written after all the data.
+        let ended = self.directory.join(INPUT_END_MARKER).exists();
         match self.stream.available() {
             Ok(0) if ended => self.end(),
-            Ok(known) => self.known = known,
+            Ok(ready_bytes) => self.ready_bytes = ready_bytes,
             Err(_) => {}
         }
     }
 
-    /// Gives the job as much as it has room for, once it has any.
+    /// Waits until the job can accept input, then sends as much as fits.
     pub(super) async fn step(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.writable().await;
-        if self.typing.is_none() {
-            match self.stream.splice(pipe, self.known) {
+        if self.terminal_eof.is_none() {
+            match self.stream.splice(pipe, self.ready_bytes) {
                 Ok(moved @ 1..) => {
-                    self.known -= moved;
-                    return self.look();
+                    self.ready_bytes -= moved;
+                    return self.poll();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !self.is_large => {
-                    // Where it stays as it is, it is only slower.
-                    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE);
+                    // A pipe that cannot be enlarged is only slower.
+                    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::LARGE_PIPE_BYTES);
                     self.is_large = true;
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        // By a write the runtime learns that there is no room, too.
-        let ends = self.known == 0;
-        let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::PIECE) };
+        // Fall back to a write, which also tells the runtime when the pipe is full.
+        let ends = self.ready_bytes == 0;
+        let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::WRITE_CHUNK_BYTES) };
         let Some(piece) = piece.ok().filter(|piece| !piece.is_empty()) else {
-            // It cannot be read now, and is looked for again.
-            self.known = 0;
+            // The stream cannot be read right now, so check it again later.
+            self.ready_bytes = 0;
             return;
         };
         match pipe.try_write(&piece) {
-            Ok(_) if ends => self.typing = Some(TypedEnd::Typed),
+            Ok(_) if ends => self.terminal_eof = Some(TerminalEof::Sent),
             Ok(count) => {
                 self.stream.take(count);
-                self.known = self.known.saturating_sub(count as u64);
-                self.look();
+                self.ready_bytes = self.ready_bytes.saturating_sub(count as u64);
+                self.poll();
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => self.close(),
         }
     }
 
-    /// The job finds its input's end once it has read what is in the pipe.
+    /// Ends the input. The job sees EOF once it has read what is in the pipe.
     fn end(&mut self) {
-        if let Some(end) = &mut self.typing {
-            if *end == TypedEnd::ToCome {
-                *end = TypedEnd::Due;
+        if let Some(end) = &mut self.terminal_eof {
+            if *end == TerminalEof::NotYet {
+                *end = TerminalEof::Due;
             }
             return;
         }
         if let Some(pipe) = self.pipe.take() {
             let again = format!("/proc/self/fd/{}", pipe.as_raw_fd());
             let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            self.rest = rustix::fs::open(again, flags, Mode::empty()).ok().map(File::from);
+            self.read_end = rustix::fs::open(again, flags, Mode::empty()).ok().map(File::from);
         }
     }
 
-    /// The job does not read any more.
+    /// Closes the input because the job has stopped reading.
     pub(super) fn close(&mut self) {
         self.read = Some(self.read());
-        (self.pipe, self.rest) = (None, None);
+        (self.pipe, self.read_end) = (None, None);
     }
 }

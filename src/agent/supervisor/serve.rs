@@ -1,15 +1,15 @@
-//! The supervisor: one process per job, between the job and its folder.
+//! The supervisor process, which connects one job to its directory of records and streams.
 //!
-//! It outlives the agent and needs nothing of it. It begins a session, enters the lease's group, becomes reaper of every
-//! orphan below it, says so in `lease.json`, starts the job, and then moves bytes and signals until the job ended and nothing
-//! that it started is left. Daemons of the job therefore stay below it, where they are found when the lease ends.
+//! The supervisor outlives the agent and does not depend on it. It starts a session, enters the lease's cgroup, becomes
+//! a subreaper, writes `lease.json` and starts the job. It then forwards data and signals until the job and everything
+//! that it started have exited. The job's daemons therefore remain its descendants, where they are found when the lease
+//! ends.
 //!
-//! Invariants
-//! * `exit.json` is written once, when everything that the job's first process wrote is in the streams. Its space is there
-//!   before the job is, and the supervisor does not end without it.
-//! * It does not start a job whose lease was stopped before.
+//! # Invariants
 //!
-//! Never here: deciding when a job ends; killing anything unasked.
+//! * `exit.json` is written once, after all output of the job's main process is in the streams. Its space is reserved
+//!   before the job starts, and the supervisor does not exit without writing it.
+//! * A job whose lease has already been stopped is never started.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +21,7 @@ use rustix::process::WaitOptions;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::claim::{ClaimedJob, Slots, claim, say};
+use super::claim::{ClaimedJob, Slots, claim, log_line};
 use super::input::Input;
 use super::pumps::Pump;
 use super::spec::Spec;
@@ -37,30 +37,30 @@ use crate::{failpoint, sandbox};
 mod limits {
     use std::time::Duration;
 
-    /// Input is looked for this often even without a notice: the agent may die before it does.
-    pub(super) const INPUT_LOOK: Duration = Duration::from_secs(1);
+    /// The interval for checking for input without a notification, since the agent may die before it sends one.
+    pub(super) const INPUT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
-/// Runs the supervisor of the job whose records are in `folder`, for the lease with that other one.
-pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
-    let ended = claim(folder, lease).and_then(|begun| match begun {
+/// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
+pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
+    let ended = claim(directory, lease).and_then(|claimed| match claimed {
         Some(ClaimedJob { spec, record, control, slots }) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 catch_ignored()?;
-                Supervisor::start((folder, lease), &spec, record, slots)?.run(control).await.map(|()| true)
+                Supervisor::start((directory, lease), &spec, record, slots)?.run(control).await.map(|()| true)
             })
         }
         None => Ok(false),
     });
     match ended {
         Ok(true) => {
-            // Only now is no process left below.
-            finished::record_end(folder);
+            // Only at this point is no descendant left.
+            finished::record_end(directory);
             ExitCode::SUCCESS
         }
         Ok(false) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("supervisor of {}: {error}", folder.display()));
+            log_line(&format!("supervisor of {}: {error}", directory.display()));
             ExitCode::FAILURE
         }
     }
@@ -69,42 +69,42 @@ pub(crate) fn supervise(folder: &Path, lease: &Path) -> ExitCode {
 struct Supervisor {
     folder: PathBuf,
     begun: Instant,
-    /// The job's first process, if it is a child of this one and lives.
+    /// The job's main process, while it is a live child of this process.
     main: Option<rustix::process::Pid>,
-    /// The first process of the job's namespaces, if it has some; the job is its child then.
+    /// The init process of the job's namespaces, if it has any. The job is then init's child.
     init: Option<NamespaceInit>,
-    /// That child, as it is known out here.
-    inner: Option<process::Id>,
-    /// Whether nothing of the job is left in its namespaces. Their first process then stays for others that are there.
+    /// The job's main process inside the namespaces, with its pid as seen from here.
+    namespaced_main: Option<process::Id>,
+    /// Whether none of the job's processes is left in its namespaces. Init may keep running for other executions.
     childless: bool,
     out: Pump,
     err: Pump,
     input: Input,
     slot: Slot,
-    /// How the job ended, until that is on record.
-    unrecorded: Option<Exit>,
+    /// The job's exit status, until it has been written to disk.
+    pending_exit: Option<Exit>,
     exited: bool,
 }
 
 impl Supervisor {
     fn start(
-        (folder, lease): (&Path, &Path),
+        (directory, lease): (&Path, &Path),
         spec: &Spec,
         mut record: SupervisorRecord,
         mut slots: Slots,
     ) -> io::Result<Self> {
         let mut this = Self {
-            folder: folder.to_path_buf(),
+            folder: directory.to_path_buf(),
             begun: Instant::now(),
             main: None,
             init: None,
-            inner: None,
+            namespaced_main: None,
             childless: false,
-            out: Pump::new(&folder.join("out"), spec.output_bytes)?,
-            err: Pump::new(&folder.join("err"), spec.output_bytes)?,
-            input: Input::new(folder),
+            out: Pump::new(&directory.join("out"), spec.output_bytes)?,
+            err: Pump::new(&directory.join("err"), spec.output_bytes)?,
+            input: Input::new(directory),
             slot: slots.exit,
-            unrecorded: None,
+            pending_exit: None,
             exited: false,
         };
         let prepare = || {
@@ -122,28 +122,28 @@ impl Supervisor {
             Ok((started, ours)) => {
                 this.take_ends(ours, spec.terminal.is_some())?;
                 this.started(started, &mut record)?;
-                // Without it the job is still found as this process's child, which it must stay.
+                // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
-                    say(&format!("lease.json does not name the job's process: {error}"));
+                    log_line(&format!("cannot record the job's process in lease.json: {error}"));
                 }
                 failpoint::hit("agent.supervisor.after_spawn");
             }
             Err(refused) => {
-                this.refused(spec, &refused);
+                this.handle_spawn_error(spec, &refused);
                 this.record();
             }
         }
         Ok(this)
     }
 
-    /// Takes over this process's ends of the job's pipes, or of its terminal.
+    /// Takes ownership of the supervisor's ends of the job's pipes or terminal.
     fn take_ends(&mut self, ours: JobPipes, is_terminal: bool) -> io::Result<()> {
         self.err.pipe = Some(pipe::Receiver::from_owned_fd(ours.stderr)?);
         if is_terminal {
-            // No pipe, but read and written like one.
+            // A terminal is not a pipe, but can be read and written like one.
             self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(ours.stdout)?);
             if let Some(terminal) = ours.stdin {
-                self.input.begin_typing(pipe::Sender::from_owned_fd_unchecked(terminal)?);
+                self.input.begin_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
             }
             return Ok(());
         }
@@ -156,68 +156,68 @@ impl Supervisor {
 
     fn started(&mut self, started: SpawnedJob, record: &mut SupervisorRecord) -> io::Result<()> {
         match started {
-            SpawnedJob::Here(child) => {
+            SpawnedJob::Direct(child) => {
                 let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
                 self.main = rustix::process::Pid::from_raw(pid);
                 record.main = process::read(pid)?.map(|process| process.id);
             }
-            SpawnedJob::Within(init) => {
+            SpawnedJob::Namespaced(init) => {
                 (record.init, record.main) = init.ids()?;
-                self.inner = record.main;
+                self.namespaced_main = record.main;
                 self.init = Some(init.serve()?);
             }
         }
         Ok(())
     }
 
-    /// Moves what there is to move until the job and all its descendants have ended.
+    /// Forwards input, output and signals until the job and all its descendants have exited.
     async fn run(mut self, control: File) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
         let mut signals = Signals::listen()?;
-        let mut look = tokio::time::interval(limits::INPUT_LOOK);
-        // Ticks that were missed while there was nothing to wait for are not made up for.
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
+        // Do not catch up on ticks that were missed while the timer was not needed.
+        poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            if self.reap()? && self.unrecorded.is_none() {
-                // What was in the background may have written something just before its end.
+            if self.reap()? && self.pending_exit.is_none() {
+                // A background process may have written something just before it exited.
                 self.out.drain();
                 self.err.drain();
                 return Ok(());
             }
             let (out, err) = (self.out.room(), self.err.room());
-            let held = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
+            let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
                 () = self.out.step(out), if out > 0 => {}
                 () = self.err.step(err), if err > 0 => {}
                 () = self.input.step(), if self.input.has_pending() => {}
-                poked = read_byte(&mut control) => match poked {
-                    // There is input, or a reader has got on.
-                    0 => self.input.look(),
+                control_byte = read_byte(&mut control) => match control_byte {
+                    // There is new input, or a reader has made progress.
+                    0 => self.input.poll(),
                     CLOSE_OUT => self.close_output(),
                     CLOSE_ERR => self.err.pipe = None,
                     RESIZE => self.resize(),
-                    number => self.pass_on(number),
+                    number => self.forward_signal(number),
                 },
-                number = signals.next() => self.pass_on(number),
+                number = signals.next() => self.forward_signal(number),
                 message = next_message(self.init.as_ref()) => self.message(&message),
-                _ = look.tick(), if held || self.input.is_open() || self.unrecorded.is_some() => {
+                _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
                     self.record();
-                    self.input.look();
+                    self.input.poll();
                 }
             }
         }
     }
 
-    /// Collects ended children; true once the job ended and nothing of it is left.
+    /// Reaps exited children. Returns `true` once the job has ended and none of its processes is left.
     fn reap(&mut self) -> io::Result<bool> {
         loop {
             match rustix::process::wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == self.main => {
-                    self.ended(status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
+                    self.handle_job_exit(status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
                 }
-                Ok(Some((pid, _))) if self.init.as_ref().is_some_and(|init| init.pid == pid) => self.emptied(),
+                Ok(Some((pid, _))) if self.init.as_ref().is_some_and(|init| init.pid == pid) => self.handle_init_exit(),
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(self.childless),
                 Err(rustix::io::Errno::CHILD) => return Ok(self.exited),
@@ -227,19 +227,19 @@ impl Supervisor {
         }
     }
 
-    fn ended(&mut self, code: i32, signal: i32) {
+    fn handle_job_exit(&mut self, code: i32, signal: i32) {
         self.main = None;
         self.input.close();
         self.out.drain();
         self.err.drain();
-        self.note(code, signal, String::new());
+        self.set_exit(code, signal, String::new());
         self.record();
     }
 
-    /// Handles a message of the first process of the job's namespaces.
+    /// Handles a message from the init process.
     fn message(&mut self, message: &InitMessage) {
         match message {
-            InitMessage::Ended { code, signal } => self.ended(*code, *signal),
+            InitMessage::Ended { code, signal } => self.handle_job_exit(*code, *signal),
             InitMessage::Childless => self.childless = self.exited,
             InitMessage::Started
             | InitMessage::Refused { .. }
@@ -248,73 +248,74 @@ impl Supervisor {
         }
     }
 
-    /// The process that had the job for a child is gone. A job whose end was not reported before was killed, too.
-    fn emptied(&mut self) {
+    /// Handles the exit of the init process. If it had not reported the job's exit, the job counts as killed.
+    fn handle_init_exit(&mut self) {
         if let Some(message) = self.init.take().and_then(|init| init.last_message()) {
             self.message(&message);
         }
         if !self.exited {
-            // By the kernel, where that process was the first of its namespaces.
-            if let Some(Err(error)) = self.inner.map(process::kill_tree) {
-                say(&format!("the job may go on: {error}"));
+            // If init was the first process of its namespaces, the kernel has already killed the job.
+            if let Some(Err(error)) = self.namespaced_main.map(process::kill_tree) {
+                log_line(&format!("cannot kill the job, which may still be running: {error}"));
             }
-            self.ended(0, rustix::process::Signal::KILL.as_raw());
+            self.handle_job_exit(0, rustix::process::Signal::KILL.as_raw());
         }
     }
 
-    fn refused(&mut self, spec: &Spec, refused: &SpawnError) {
-        let (program, lacks) =
+    fn handle_spawn_error(&mut self, spec: &Spec, refused: &SpawnError) {
+        let (program, reason) =
             (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
-        let (code, words) = match refused {
+        let (code, failure) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
             SpawnError::MissingInterpreter(explanation) => (NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
             SpawnError::Command(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
-            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {lacks}: {error}")),
+            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
         };
-        self.note(i32::from(code), 0, words);
+        self.set_exit(i32::from(code), 0, failure);
     }
 
-    fn note(&mut self, code: i32, signal: i32, failure: String) {
+    fn set_exit(&mut self, code: i32, signal: i32, failure: String) {
         assert!(!self.exited, "a job ends once");
         self.exited = true;
         failpoint::hit("agent.supervisor.before_exit_record");
         let took = self.begun.elapsed();
         let (stdout_bytes, stderr_bytes) = (self.out.spool.end(), self.err.spool.end());
         let stdin_bytes = Some(self.input.read());
-        self.unrecorded = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
+        self.pending_exit = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
     }
 
-    /// Puts the end on record; what fails is tried again, while the job's descendants go on having their reaper.
+    /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the
+    /// meantime.
     fn record(&mut self) {
-        if let Some(exit) = &self.unrecorded {
+        if let Some(exit) = &self.pending_exit {
             match self.slot.fill(exit, true) {
-                Ok(()) => self.unrecorded = None,
-                Err(error) => say(&format!("exit.json cannot be written yet: {error}")),
+                Ok(()) => self.pending_exit = None,
+                Err(error) => log_line(&format!("exit.json cannot be written yet: {error}")),
             }
         }
     }
 
-    /// Closes the way of standard output: who writes there gets SIGPIPE, and SIGHUP at a terminal.
+    /// Closes the job's standard output. Writers get SIGPIPE, or SIGHUP on a terminal.
     fn close_output(&mut self) {
         self.out.pipe = None;
-        if self.input.is_typed() {
-            // A terminal that stays open without a reader has its command wait for ever.
+        if self.input.is_terminal_input() {
+            // Close the input too, since a terminal that stays open without a reader would block the command forever.
             self.input.close();
         }
     }
 
     fn resize(&self) {
         if let Some(terminal) = &self.out.pipe
-            && let Err(error) = terminal::adjust(terminal, &self.folder)
+            && let Err(error) = terminal::apply_requested_size(terminal, &self.folder)
         {
-            say(&format!("the terminal keeps its size: {error}"));
+            log_line(&format!("cannot resize the terminal: {error}"));
         }
     }
 
     /// Sends a signal to the job's process group.
-    fn pass_on(&mut self, number: u8) {
+    fn forward_signal(&mut self, number: u8) {
         if let Some(init) = &self.init {
             init.signal(number);
         }
@@ -324,7 +325,7 @@ impl Supervisor {
     }
 }
 
-/// The job's ends of its pipes, and this process's.
+/// Creates the job's pipes. Returns the job's ends and the supervisor's.
 fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes)> {
     let (their_input, our_input) = if input { Some(io::pipe()?) } else { None }.unzip();
     let ((our_output, their_output), (our_errors, mut their_errors)) = (io::pipe()?, io::pipe()?);
@@ -336,7 +337,7 @@ fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes
     Ok((theirs, JobPipes { stdin: our_input.map(Into::into), stdout: our_output.into(), stderr: our_errors.into() }))
 }
 
-/// The next message; waits for ever without a process that could send one.
+/// Waits for the next message from init. Never returns if there is no init process.
 async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
     let message = match init {
         Some(init) => init.next_message().await,
@@ -348,7 +349,7 @@ async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
     }
 }
 
-/// The next byte from the fifo, which never ends since it is open for writing here too.
+/// Reads the next byte from the control FIFO. It never reaches EOF, because we also hold it open for writing.
 async fn read_byte(control: &mut pipe::Receiver) -> u8 {
     let mut byte = [0; 1];
     loop {

@@ -1,12 +1,11 @@
-//! Space for a job's last words: a job that fills the disk says so, and that must still find room.
+//! Reserves disk space for a job's final output, so that a job that fills the disk can still report the error.
 //!
-//! Beside each output stream lies a file `out.spare` that is empty and has its blocks. When the disk takes no more it
-//! becomes the stream's next segment, which needs neither a block nor an inode.
+//! Each output stream has an empty, preallocated file such as `out.spare`. When the disk is full, that file becomes the
+//! stream's next segment, which needs no new block or inode.
 //!
-//! Invariants
-//! * It is used once, and only when nothing else takes what a job writes.
+//! # Invariants
 //!
-//! Never here: what is kept of a stream otherwise.
+//! * The spare file is used once, and only after a normal write has failed.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,33 +16,33 @@ use rustix::io::Errno;
 
 use crate::os::record;
 
-/// Bytes of each stream that a full disk takes: the complaints of a build's last programs.
-const BYTES: u64 = 16 << 10;
+/// The space reserved for each stream, enough for the last error messages of a build.
+const SPARE_BYTES: u64 = 16 << 10;
 
-/// Allocates the space for a stream, where the filesystem knows such a thing.
+/// Reserves the spare space for a stream, if the filesystem supports preallocation.
 pub(super) fn prepare(stream: &Path) -> io::Result<()> {
-    let file = record::private(&path_of(stream))?;
-    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, BYTES) {
+    let file = record::private(&spare_path(stream))?;
+    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Makes it this segment; none if there is none any more.
+/// Renames the stream's spare file to `segment` and opens it. Returns `None` if it was already used.
 pub(super) fn take(stream: &Path, segment: &Path) -> Option<File> {
-    fs::rename(path_of(stream), segment).ok()?;
+    fs::rename(spare_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
 
-/// Gives the space back, if it was not used.
+/// Frees the spare space if it was not used.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    match fs::remove_file(path_of(stream)) {
+    match fs::remove_file(spare_path(stream)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn path_of(stream: &Path) -> PathBuf {
+fn spare_path(stream: &Path) -> PathBuf {
     stream.with_added_extension("spare")
 }
 
@@ -56,20 +55,20 @@ mod tests {
     use crate::supervisor::spool;
 
     #[test]
-    fn the_complaint_about_a_full_disk_is_kept() {
-        let place = tempfile::tempdir().unwrap();
-        if rustix::mount::mount("tmpfs", place.path(), "tmpfs", MountFlags::empty(), c"size=1m").is_err() {
+    fn keeps_final_output_on_a_full_disk() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        if rustix::mount::mount("tmpfs", temp_dir.path(), "tmpfs", MountFlags::empty(), c"size=1m").is_err() {
             return skip("no right to mount");
         }
-        let silent = place.path().join("err");
-        let busy = place.path().join("out");
+        let silent = temp_dir.path().join("err");
+        let busy = temp_dir.path().join("out");
         prepare(&silent).unwrap();
         prepare(&busy).unwrap();
         let [mut err, mut out] = [&silent, &busy].map(|stream| spool::Writer::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");
-        io::copy(&mut io::repeat(b'x'), &mut File::create(place.path().join("filler")).unwrap()).unwrap_err();
+        io::copy(&mut io::repeat(b'x'), &mut File::create(temp_dir.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");
-        // The rest of its last page has room.
+        // Write more than fits in the rest of the segment's last page.
         out.append(&[b'o'; 8192]);
         out.append(b"end");
         let text = |stream: &Path| {
@@ -82,7 +81,7 @@ mod tests {
             found
         };
         let (silent, busy) = (text(&silent), text(&busy));
-        rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();
+        rustix::mount::unmount(temp_dir.path(), UnmountFlags::DETACH).unwrap();
         assert_eq!(silent, b"no space left");
         assert!(busy.starts_with(b"begin oo") && busy.ends_with(b"oend") && busy.len() == 6 + 8192 + 3);
     }

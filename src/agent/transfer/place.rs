@@ -1,15 +1,17 @@
-//! Putting what has arrived in its place: by another name where that is possible, so that it takes no further space and no time.
+//! Moves received files from the staging directory to their destination, by renaming where possible so that it costs no
+//! extra space or time.
 //!
-//! | there already | the copy has | then |
+//! | At the destination | In the copy | Result |
 //! |---|---|---|
-//! | nothing | anything | it is there |
-//! | a folder | a folder | both become one; what else is in there stays |
-//! | a file or link | a file or link | it takes the place; where the old one cannot be replaced its content is |
-//! | a link | a file or folder | the link is followed, as by `cp` |
+//! | nothing | anything | it is created |
+//! | a directory | a directory | they are merged, and other existing entries are kept |
+//! | a file or symlink | a file or symlink | it is replaced, or overwritten in place if it cannot be replaced |
+//! | a symlink | a file or directory | the link is followed, as `cp` does |
 //!
-//! Invariants
-//! * No link of a confined copy is followed out of the place that was named: an earlier copy may have brought it.
-//! * A device or a pipe keeps its place.
+//! # Invariants
+//!
+//! * A confined copy never follows a symlink out of its destination, because an earlier copy may have planted the link.
+//! * A device or pipe is never replaced by a file.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -23,41 +25,41 @@ use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::send::next_data;
-use super::{Report, Target, at, limits, shown, words};
+use super::{Report, Target, error_message, limits, shown, with_path};
 
-/// What a target is.
+/// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    /// A folder that is there.
-    Folder(PathBuf),
-    /// A folder that is made if a file is to come into it.
-    NewFolder(PathBuf),
-    /// The copy's own path.
+pub(super) enum Destination {
+    /// An existing directory.
+    Directory(PathBuf),
+    /// A directory that is created if a file needs to go into it.
+    NewDirectory(PathBuf),
+    /// The exact path that the copied file or directory gets.
     Path(PathBuf),
-    /// What takes bytes and cannot be replaced.
+    /// A pipe, device or open file, which can be written to but not replaced.
     Stream(PathBuf),
 }
 
-/// A file or folder that has arrived.
+/// A top-level file or directory that has been received into the staging directory.
 #[derive(Debug)]
-pub(super) struct Arrived {
-    /// Where it is.
+pub(super) struct StagedEntry {
+    /// The entry's path in the staging directory.
     pub(super) path: PathBuf,
-    /// Its name; empty where only its content is meant.
+    /// The entry's original name, which is empty if only its contents should be copied.
     pub(super) name: OsString,
 }
 
-impl Place {
+impl Destination {
     pub(super) fn find(target: &Target) -> io::Result<Self> {
         let path = &target.path;
-        let is_folder = path.as_os_str().as_bytes().ends_with(b"/");
+        let is_directory = path.as_os_str().as_bytes().ends_with(b"/");
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => Ok(Self::Folder(path.clone())),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(at(path, &error)),
-            Err(_) if is_folder => Ok(Self::NewFolder(path.components().collect())),
-            _ if target.into_folder => Err(several(path)),
+            Ok(found) if found.is_dir() => Ok(Self::Directory(path.clone())),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(with_path(path, &error)),
+            Err(_) if is_directory => Ok(Self::NewDirectory(path.components().collect())),
+            _ if target.into_folder => Err(not_a_directory_error(path)),
             Ok(found) if !found.is_file() => Ok(Self::Stream(path.clone())),
-            _ => Ok(match behind_links(path).map_err(|error| at(path, &error))? {
+            _ => Ok(match behind_links(path).map_err(|error| with_path(path, &error))? {
                 Some(path) => Self::Path(path),
                 None => Self::Stream(path.clone()),
             }),
@@ -65,20 +67,20 @@ impl Place {
     }
 }
 
-fn several(path: &Path) -> io::Error {
-    io::Error::other(format!("{} is no folder, and there are several files", shown(path)))
+fn not_a_directory_error(path: &Path) -> io::Error {
+    io::Error::other(format!("cannot copy several files to {}, which is not a directory", shown(path)))
 }
 
 enum Step {
-    /// Puts a file or folder in its place.
+    /// Moves a file or directory to its destination.
     Put(PathBuf, PathBuf),
-    /// Goes through a folder whose place another one has.
+    /// Merges a directory's entries into an existing directory.
     Merge(ReadDir, PathBuf, Option<Metadata>),
 }
 
-/// Puts things in their place.
+/// Moves staged files to their destination.
 pub(super) struct Placer<'a> {
-    /// The folder that no link leads out of.
+    /// The directory that symlinks must not lead out of.
     bounds: Option<PathBuf>,
     confined: bool,
     into_folder: bool,
@@ -90,45 +92,47 @@ impl<'a> Placer<'a> {
         Self { bounds: None, confined: target.confined, into_folder: target.into_folder, report }
     }
 
-    pub(super) fn place(mut self, place: &Place, arrived: Vec<Arrived>) -> io::Result<()> {
-        let into_folder = self.into_folder || arrived.len() > 1;
-        if let Place::Path(path) = place
+    pub(super) fn place(mut self, place: &Destination, staged: Vec<StagedEntry>) -> io::Result<()> {
+        let into_folder = self.into_folder || staged.len() > 1;
+        if let Destination::Path(path) = place
             && into_folder
         {
-            return Err(several(path));
+            return Err(not_a_directory_error(path));
         }
         let mut placed = HashSet::new();
-        for Arrived { path, name } in arrived {
+        for StagedEntry { path, name } in staged {
             let found = match fs::symlink_metadata(&path) {
                 Ok(found) => found,
-                // It was cut, and reported.
+                // The file was incomplete, so it was removed and has already been reported.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
             if !found.is_dir() && !placed.insert(name.clone()) {
-                self.report.failed(Path::new(&name), "there are two of this name");
+                self.report.failed(Path::new(&name), "another file in this copy has the same name");
                 continue;
             }
             let to = match place {
-                Place::Folder(folder) => folder.join(&name),
-                Place::NewFolder(folder) if into_folder || !found.is_dir() => {
-                    fs::create_dir(folder).or_else(is_there).map_err(|error| at(folder, &error))?;
-                    folder.join(&name)
+                Destination::Directory(directory) => directory.join(&name),
+                Destination::NewDirectory(directory) if into_folder || !found.is_dir() => {
+                    fs::create_dir(directory)
+                        .or_else(ignore_already_exists)
+                        .map_err(|error| with_path(directory, &error))?;
+                    directory.join(&name)
                 }
-                Place::NewFolder(path) | Place::Path(path) | Place::Stream(path) => path.clone(),
+                Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path.clone(),
             };
             if self.confined {
                 let bounds = match place {
-                    Place::Folder(folder) => folder,
-                    Place::NewFolder(path) | Place::Path(path) | Place::Stream(path) => path,
+                    Destination::Directory(directory) => directory,
+                    Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path,
                 };
                 self.bounds = fs::canonicalize(bounds).ok();
             }
             if name.is_empty() && found.is_dir() && to.is_dir() {
-                // What is said of the folder itself is said of the one that the copy was made from.
+                // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
                     Ok(entries) => self.run(Step::Merge(entries, to, None)),
-                    Err(error) => self.report.failed(&to, words(&error)),
+                    Err(error) => self.report.failed(&to, error_message(&error)),
                 }
             } else {
                 self.run(Step::Put(path, to));
@@ -143,7 +147,7 @@ impl<'a> Placer<'a> {
             match step {
                 Step::Put(from, to) => match self.put(&from, &to) {
                     Ok(next) => steps.extend(next),
-                    Err(error) => self.report.failed(&to, words(&error)),
+                    Err(error) => self.report.failed(&to, error_message(&error)),
                 },
                 Step::Merge(mut entries, to, like) => match entries.next() {
                     Some(Ok(entry)) => {
@@ -151,10 +155,10 @@ impl<'a> Placer<'a> {
                         steps.push(Step::Merge(entries, to, like));
                         steps.push(next);
                     }
-                    Some(Err(error)) => self.report.failed(&to, words(&error)),
+                    Some(Err(error)) => self.report.failed(&to, error_message(&error)),
                     None => {
                         if let Some(like) = like {
-                            make_like(&to, &like);
+                            copy_metadata(&to, &like);
                         }
                     }
                 },
@@ -169,26 +173,29 @@ impl<'a> Placer<'a> {
             old => old?,
         };
         if old.is_symlink() && !new.is_symlink() {
-            let real = behind_links(to)?.ok_or_else(|| io::Error::other("is an open file"))?;
+            let real = behind_links(to)?
+                .ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
             let real = resolve(&real)?;
-            if !self.reaches(&real) {
+            if !self.may_follow_link_to(&real) {
                 let real = shown(&real);
-                return Err(io::Error::other(format!("is a link to {real}: name that one to have it written")));
+                return Err(io::Error::other(format!(
+                    "is a link to {real}, outside the destination; copy to that path directly to write there"
+                )));
             }
             return Ok(Some(Step::Put(from.to_owned(), real)));
         }
         match (new.is_dir(), old.is_dir()) {
             (true, true) => merge(from, to, new).map(Some),
-            (true, false) => Err(io::Error::other("is no folder here, and one in the copy")),
-            (false, true) => Err(io::Error::other("is a folder here, and none in the copy")),
+            (true, false) => Err(io::Error::other("cannot replace a file with a directory")),
+            (false, true) => Err(io::Error::other("cannot replace a directory with a file")),
             (false, false) if old.is_file() || old.is_symlink() => replace(from, to, &new),
             (false, false) if old.file_type().is_fifo() && new.file_type().is_fifo() => replace(from, to, &new),
-            (false, false) => Err(io::Error::other("is no ordinary file, and stays")),
+            (false, false) => Err(io::Error::other("cannot replace a special file")),
         }
     }
 
     /// Returns `true` if a symlink may be followed to `path`, which must have been resolved.
-    fn reaches(&self, path: &Path) -> bool {
+    fn may_follow_link_to(&self, path: &Path) -> bool {
         !self.confined || self.bounds.as_ref().is_some_and(|bounds| path.starts_with(bounds))
     }
 }
@@ -205,28 +212,29 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-fn is_there(error: io::Error) -> io::Result<()> {
+fn ignore_already_exists(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
 }
 
 fn merge(from: &Path, to: &Path, new: Metadata) -> io::Result<Step> {
-    // Files are about to leave it.
-    open_up(from, &new)?;
+    // Make the directory writable, since files are about to be moved out of it.
+    grant_owner_access(from, &new)?;
     Ok(Step::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
 }
 
-/// Lets a folder's owner move it, and what is in it.
-fn open_up(folder: &Path, found: &Metadata) -> io::Result<bool> {
+/// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
+/// changed.
+fn grant_owner_access(directory: &Path, found: &Metadata) -> io::Result<bool> {
     let is_closed = found.is_dir() && found.mode() & 0o700 != 0o700;
     if is_closed {
-        fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700))?;
+        fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700))?;
     }
     Ok(is_closed)
 }
 
-/// Gives a file its place, in which there is nothing, or what may go.
+/// Moves a file or directory to a destination that is either free or may be replaced.
 fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
-    let was_closed = open_up(from, new)?;
+    let was_closed = grant_owner_access(from, new)?;
     match fs::rename(from, to) {
         Ok(()) => {
             if was_closed {
@@ -234,7 +242,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
             }
             Ok(None)
         }
-        // In another file system, in a folder that is closed, or itself the place of a mount.
+        // The destination is on another file system, is in a read-only directory, or is a mount point.
         Err(error) if new.is_dir() => {
             fs::create_dir(to).map_err(|_| error)?;
             merge(from, to, new.clone()).map(Some)
@@ -248,7 +256,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
                 set_times(to, new);
             } else {
                 rustix::fs::mkfifoat(CWD, to, Mode::RWXU).map_err(|_| error)?;
-                make_like(to, new);
+                copy_metadata(to, new);
             }
             Ok(None)
         }
@@ -256,7 +264,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
     }
 }
 
-/// Writes a file's content into the one that is there, or into a new one.
+/// Copies a file's contents into the existing file at `to`, or into a new one.
 pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
     let source = File::open(from)?;
@@ -266,15 +274,15 @@ pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<(
         let _ = fs::remove_file(to);
     }
     written?;
-    make_like(to, new);
+    copy_metadata(to, new);
     Ok(())
 }
 
-/// Copies content and leaves out holes.
+/// Copies a file's contents, preserving holes.
 pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
-    let (mut at, mut bytes) = (0, vec![0; limits::DATA]);
+    let (mut at, mut bytes) = (0, vec![0; limits::MAX_DATA_BYTES]);
     while at < size {
-        // Where the file system does not know its holes, all is content.
+        // If the file system cannot report holes, treat everything as data.
         let Some((begin, end)) = next_data(from, at).unwrap_or(Some((at, size))) else { break };
         at = begin;
         while at < end {
@@ -290,8 +298,8 @@ pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> 
     to.set_len(size)
 }
 
-/// Gives a file the times and rights of another, as far as they can be given.
-fn make_like(path: &Path, like: &Metadata) {
+/// Sets a file's timestamps and permissions from `like`, ignoring errors.
+fn copy_metadata(path: &Path, like: &Metadata) {
     set_times(path, like);
     let _ = fs::set_permissions(path, Permissions::from_mode(like.mode() & 0o1777));
 }

@@ -1,9 +1,7 @@
-//! The side that has the files: it walks through them and writes them into the stream.
+//! The sending side of a copy, which walks the files and writes them to the stream.
 //!
-//! A file may be written while it is read. It is sent as long as it was when it was opened, so that a log which grows for ever comes
-//! to an end.
-//!
-//! Never here: where the files go.
+//! A file may be written while it is being read. Only the length that it had when it was opened is sent, so that an
+//! ever-growing log still ends.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -18,9 +16,10 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKi
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::{Report, limits, parts, stage, words};
+use super::{Report, error_message, limits, parts, stage};
 
-/// What the copy of a path is called in a folder that it comes into; empty where only the content is meant.
+/// Returns the name that a copy of `path` gets in the destination directory. The name is empty if only the contents
+/// should be copied, as for `dir/.`.
 pub fn name_of(path: &Path) -> OsString {
     let bytes = path.as_os_str().as_bytes();
     let end = bytes.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
@@ -30,92 +29,95 @@ pub fn name_of(path: &Path) -> OsString {
     }
 }
 
-/// Writes files into a stream.
+/// Writes files and directories to a copy stream.
 #[derive(Debug)]
 pub struct Sender<'a, W> {
     to: W,
     buffer: Vec<u8>,
     report: &'a mut Report,
-    /// Files with several names that were sent, and their path in the copy.
+    /// The hard-linked files sent so far, mapping device and inode to the path in the copy.
     sent: HashMap<(u64, u64), Vec<u8>>,
 }
 
-/// A folder on the way.
-struct Open {
+/// A directory that is being walked.
+struct OpenDirectory {
     path: PathBuf,
     entries: ReadDir,
-    /// How long the path in the copy was without it.
-    above: usize,
+    /// The length of the parent's path in the copy.
+    parent_length: usize,
 }
 
 impl<'a, W: Write> Sender<'a, W> {
-    /// To this stream.
+    /// Creates a sender that writes to the stream `to`.
     pub fn new(to: W, report: &'a mut Report) -> Self {
-        Self { to, buffer: Vec::with_capacity(limits::PIECE), report, sent: HashMap::new() }
+        Self { to, buffer: Vec::with_capacity(limits::WRITE_BUFFER_BYTES), report, sent: HashMap::new() }
     }
 
-    /// Sends a file or folder, which may be named by a link to it. One that cannot be read is reported; an error is the stream's.
+    /// Sends a file or directory, following `path` if it is a symlink. Unreadable files are reported and skipped.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn send(&mut self, path: &Path) -> io::Result<()> {
         let name = name_of(path);
         self.sent.clear();
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => self.folder(path, name, &found),
+            Ok(found) if found.is_dir() => self.directory(path, name, &found),
             Ok(found) if found.is_file() => self.file(path, name, false),
-            // It is read as it comes: a pipe, a terminal.
+            // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
                 Ok(file) => self.stream(path, name, file),
-                Err(error) => self.failed(path, &words(&error)),
+                Err(error) => self.failed(path, &error_message(&error)),
             },
             Ok(_) => self.failed(path, "is a socket"),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 self.report.missing(path);
                 Ok(())
             }
-            Err(error) => self.failed(path, &words(&error)),
+            Err(error) => self.failed(path, &error_message(&error)),
         }
     }
 
-    /// Sends what comes from a stream as a file of this name.
+    /// Sends everything read from `from` as a file with this name.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn stream(&mut self, path: &Path, name: OsString, from: impl Read) -> io::Result<()> {
         let begin =
             CopiedFile { name: name.into_vec(), kind: FileKind::File.into(), mode: 0o644, ..Default::default() };
         self.add(Part::Begin(begin))?;
-        self.all_of(path, from)
+        self.send_until_eof(path, from)
     }
 
-    /// Sends the content of a file that has no size, and its end.
-    fn all_of(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
+    /// Sends the contents of a file of unknown size, followed by its end marker.
+    fn send_until_eof(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
         let mut offset = 0;
         loop {
-            let mut data = vec![0; limits::DATA];
+            let mut data = vec![0; limits::MAX_DATA_BYTES];
             match from.read(&mut data) {
                 Ok(0) => return self.add(Part::End(CopiedEnd { size: offset, cut: false })),
                 Ok(length) => {
                     data.truncate(length);
                     self.add(Part::Data(CopiedData { offset, data }))?;
-                    // Whoever waits for it may see it now.
+                    // Flush, so that the receiver sees the data immediately.
                     self.flush()?;
                     offset += length as u64;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.report.failed(path, words(&error));
+                    self.report.failed(path, error_message(&error));
                     return self.add(Part::End(CopiedEnd { size: offset, cut: true }));
                 }
             }
         }
     }
 
-    /// Ends the copy. Without this nothing is changed on the other side.
+    /// Completes the copy. Until this is called, nothing changes on the receiving side.
     ///
     /// # Errors
-    /// The stream takes nothing more.
+    ///
+    /// Fails if writing to the stream fails.
     pub fn finish(mut self) -> io::Result<()> {
         self.add(Part::Done(CopyDone {}))?;
         self.flush()?;
@@ -130,7 +132,7 @@ impl<'a, W: Write> Sender<'a, W> {
 
     fn add(&mut self, part: Part) -> io::Result<()> {
         parts::add(part, &mut self.buffer);
-        if self.buffer.len() + limits::DATA > limits::PIECE { self.flush() } else { Ok(()) }
+        if self.buffer.len() + limits::MAX_DATA_BYTES > limits::WRITE_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn failed(&mut self, path: &Path, why: &str) -> io::Result<()> {
@@ -138,70 +140,76 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn folder(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
-        // Its path in the copy, by which other names of a file are told.
-        let mut way = Vec::new();
-        let mut open: Vec<Open> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
-        while let Some(folder) = open.last_mut() {
-            let entry = match folder.entries.next() {
+    fn directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
+        // The current path in the copy, which later hard links refer to.
+        let mut copy_path = Vec::new();
+        let mut open: Vec<OpenDirectory> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
+        while let Some(directory) = open.last_mut() {
+            let entry = match directory.entries.next() {
                 Some(Ok(entry)) => entry,
                 Some(Err(error)) => {
-                    self.report.failed(&folder.path, words(&error));
+                    self.report.failed(&directory.path, error_message(&error));
                     continue;
                 }
                 None => {
-                    way.truncate(folder.above);
+                    copy_path.truncate(directory.parent_length);
                     open.pop();
                     self.end(0)?;
                     continue;
                 }
             };
             let (path, name) = (entry.path(), entry.file_name());
-            if stage::is_one(&name) {
-                // Of another copy that is on its way.
+            if stage::is_staging_name(&name) {
+                // Skip the staging directory of another copy that is in progress.
                 continue;
             }
-            let above = way.len();
-            way.extend_from_slice(if above == 0 { b"" } else { b"/" });
-            way.extend_from_slice(name.as_bytes());
+            let parent_length = copy_path.len();
+            copy_path.extend_from_slice(if parent_length == 0 { b"" } else { b"/" });
+            copy_path.extend_from_slice(name.as_bytes());
             match fs::symlink_metadata(&path) {
                 Ok(found) if found.is_dir() => {
-                    if let Some(entered) = self.enter(path, name, &found, above)? {
+                    if let Some(entered) = self.enter(path, name, &found, parent_length)? {
                         open.push(entered);
                         continue;
                     }
                 }
-                Ok(found) => self.entry(&path, name, &found, &way)?,
-                Err(error) => self.missed(&path, &error),
+                Ok(found) => self.entry(&path, name, &found, &copy_path)?,
+                Err(error) => self.report_unreadable(&path, &error),
             }
-            way.truncate(above);
+            copy_path.truncate(parent_length);
         }
         Ok(())
     }
 
-    fn enter(&mut self, path: PathBuf, name: OsString, found: &Metadata, above: usize) -> io::Result<Option<Open>> {
+    fn enter(
+        &mut self,
+        path: PathBuf,
+        name: OsString,
+        found: &Metadata,
+        parent_length: usize,
+    ) -> io::Result<Option<OpenDirectory>> {
         match fs::read_dir(&path) {
             Ok(entries) => {
                 self.begin(name, FileKind::Folder, found, Vec::new())?;
-                Ok(Some(Open { path, entries, above }))
+                Ok(Some(OpenDirectory { path, entries, parent_length }))
             }
             Err(error) => {
-                self.missed(&path, &error);
+                self.report_unreadable(&path, &error);
                 Ok(None)
             }
         }
     }
 
-    /// One that was removed since its folder was read is not missed.
-    fn missed(&mut self, path: &Path, error: &io::Error) {
+    /// Reports an unreadable entry. If it was deleted after its directory was listed, this is only a warning.
+    fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
         match error.kind() {
-            ErrorKind::NotFound => self.report.noted(path, "was removed meanwhile"),
-            _ => self.report.failed(path, words(error)),
+            ErrorKind::NotFound => self.report.warn(path, "was removed during the copy"),
+            _ => self.report.failed(path, error_message(error)),
         }
     }
 
-    /// Anything but a folder, in a folder.
-    fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, way: &[u8]) -> io::Result<()> {
+    /// Sends a directory entry that is not itself a directory.
+    fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, copy_path: &[u8]) -> io::Result<()> {
         let kind = found.file_type();
         if kind.is_symlink() {
             match fs::read_link(path) {
@@ -209,14 +217,16 @@ impl<'a, W: Write> Sender<'a, W> {
                     self.begin(name, FileKind::Link, found, target.into_os_string().into_vec())?;
                     return self.end(0);
                 }
-                Err(error) => self.missed(path, &error),
+                Err(error) => self.report_unreadable(path, &error),
             }
         } else if kind.is_fifo() {
             self.begin(name, FileKind::Pipe, found, Vec::new())?;
             return self.end(0);
         } else if !kind.is_file() {
-            self.report
-                .noted(path, if kind.is_socket() { "is a socket, and left out" } else { "is a device, and left out" });
+            self.report.warn(
+                path,
+                if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" },
+            );
         } else if found.nlink() > 1 {
             let file = (found.dev(), found.ino());
             if let Some(first) = self.sent.get(&file).cloned() {
@@ -224,7 +234,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 return self.end(0);
             }
             self.file(path, name, true)?;
-            self.sent.insert(file, way.to_vec());
+            self.sent.insert(file, copy_path.to_vec());
         } else {
             return self.file(path, name, true);
         }
@@ -234,7 +244,7 @@ impl<'a, W: Write> Sender<'a, W> {
     fn begin(&mut self, name: OsString, kind: FileKind, found: &Metadata, target: Vec<u8>) -> io::Result<()> {
         let nanos = i32::try_from(found.mtime_nsec()).unwrap_or(0);
         let modified = Some(prost_types::Timestamp { seconds: found.mtime(), nanos });
-        // With another owner the other bits would mean something else.
+        // Drop the setuid and setgid bits, which would mean something else under a different owner.
         let mode = found.mode() & 0o1777;
         self.add(Part::Begin(CopiedFile { name: name.into_vec(), kind: kind.into(), mode, modified, target }))
     }
@@ -243,23 +253,23 @@ impl<'a, W: Write> Sender<'a, W> {
         self.add(Part::End(CopiedEnd { size, cut: false }))
     }
 
-    /// An ordinary file. `listed`: its folder has named it.
+    /// Sends a regular file. Set `listed` if it was found in a directory rather than named by the user.
     fn file(&mut self, path: &Path, name: OsString, listed: bool) -> io::Result<()> {
-        // One that has become a pipe since must not be waited for.
+        // Open without blocking, in case the file has been replaced by a pipe.
         let flags = if listed { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
         let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
         let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found))) {
             Ok(opened) if opened.1.is_file() => opened,
-            Ok(_) => return self.failed(path, "has become another kind of file"),
+            Ok(_) => return self.failed(path, "is no longer a regular file"),
             Err(error) if listed => {
-                self.missed(path, &error);
+                self.report_unreadable(path, &error);
                 return Ok(());
             }
-            Err(error) => return self.failed(path, &words(&error)),
+            Err(error) => return self.failed(path, &error_message(&error)),
         };
         self.begin(name, FileKind::File, &found, Vec::new())?;
         if is_generated(&file, &found) {
-            return self.all_of(path, file);
+            return self.send_until_eof(path, file);
         }
         match self.content(&file, &found)? {
             Ok(size) => {
@@ -268,21 +278,22 @@ impl<'a, W: Write> Sender<'a, W> {
                     (now.len(), now.mtime(), now.mtime_nsec()) == (found.len(), found.mtime(), found.mtime_nsec())
                 };
                 if size != found.len() || !now.is_some_and(|now| is_same(&now)) {
-                    self.report.noted(path, "changed while it was copied");
+                    self.report.warn(path, "changed while it was copied");
                 }
                 self.end(size)
             }
             Err(error) => {
-                self.report.failed(path, words(&error));
+                self.report.failed(path, error_message(&error));
                 self.add(Part::End(CopiedEnd { size: 0, cut: true }))
             }
         }
     }
 
-    /// Sends what a file has, without its holes, and gives its size. The inner error is the file's.
+    /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
+    /// outer one from the stream.
     fn content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
         let (size, mut at) = (found.len(), 0);
-        // Few files have holes, and each question costs a call.
+        // Only look for holes if there must be some, since each lookup costs a system call.
         let mut has_holes = found.blocks() * 512 < size;
         while at < size {
             let mut until = size;
@@ -290,12 +301,12 @@ impl<'a, W: Write> Sender<'a, W> {
                 match next_data(file, at) {
                     Ok(Some(piece)) => (at, until) = (piece.0, piece.1.min(size)),
                     Ok(None) => return Ok(Ok(size)),
-                    // The file system does not know.
+                    // The file system cannot report holes.
                     Err(_) => has_holes = false,
                 }
             }
             while at < until {
-                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::DATA);
+                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES);
                 let mut data = vec![0; wanted];
                 match rustix::io::pread(file, &mut data[..], at) {
                     Ok(0) => return Ok(Ok(at)),
@@ -313,13 +324,14 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 }
 
-/// Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`. Its size is then 0 or a page, whatever it has.
+/// Returns `true` if the kernel generates a file's contents on read, as in `/proc` and `/sys`. Such a file reports a
+/// size of zero or one page, whatever it contains.
 fn is_generated(file: &File, found: &Metadata) -> bool {
     let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
-    found.blocks() == 0 && found.len() <= limits::PAGE && has_no_blocks()
+    found.blocks() == 0 && found.len() <= limits::MAX_PAGE_BYTES && has_no_blocks()
 }
 
-/// Where the next content of a file begins and ends; none if only a hole follows.
+/// Returns the start and end of the next data region in a file, or `None` if only a hole remains.
 pub(super) fn next_data(file: &File, from: u64) -> Result<Option<(u64, u64)>, Errno> {
     match rustix::fs::seek(file, SeekFrom::Data(from)) {
         Ok(begin) => Ok(Some((begin, rustix::fs::seek(file, SeekFrom::Hole(begin))?))),

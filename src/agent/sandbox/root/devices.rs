@@ -1,8 +1,7 @@
-//! The devices of a root: those of the host that a job without a root could open, with the same access.
+//! Populates a fresh root's /dev with the host devices that an ordinary job could open, with the same access.
 //!
-//! Nodes belong to the host's root, who is nobody in there, so that a job cannot widen its access. It cannot make any itself.
-//!
-//! Never here: what is mounted in /dev, see `first`.
+//! The device nodes belong to the host's root user, which is unmapped inside the root, so a job cannot widen its
+//! access. It cannot create nodes either.
 
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::{fs, io};
 use rustix::fs::{CWD, FileType, Mode};
 use serde::{Deserialize, Serialize};
 
-/// Links that every /dev has.
+/// The standard symlinks in /dev.
 const LINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
@@ -19,35 +18,35 @@ const LINKS: [(&str, &str); 5] = [
     ("stderr", "/proc/self/fd/2"),
     ("ptmx", "pts/ptmx"),
 ];
-/// What a root has of its own.
-const OWN: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
-/// Folders within each other, as in `bus/usb/001`.
-const DEPTH: u32 = 4;
+/// The entries of /dev that each root gets its own instance of.
+const PRIVATE_ENTRIES: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
+/// The maximum depth of directories in /dev, as in `bus/usb/001`.
+const MAX_DEPTH: u32 = 4;
 
-/// A node.
+/// A device node to create in a fresh root.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Device {
-    /// Below /dev.
+    /// The node's path, relative to /dev.
     path: PathBuf,
     is_block: bool,
     number: u64,
-    /// Reading and writing, as the last digit of a mode.
+    /// The read and write permission bits, as one octal digit of a mode.
     access: u32,
 }
 
 impl Device {
-    /// Those in a host's /dev that are open to everybody or to one of these groups, sorted.
+    /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn open_to(dev: &Path, groups: &[u32]) -> Vec<Self> {
-        let (mut found, mut folders) = (Vec::new(), vec![(PathBuf::new(), DEPTH)]);
-        while let Some((folder, depth)) = folders.pop() {
-            for entry in fs::read_dir(dev.join(&folder)).into_iter().flatten().flatten() {
-                let path = folder.join(entry.file_name());
-                let is_own = OWN.iter().any(|own| path == Path::new(own));
+        let (mut found, mut pending) = (Vec::new(), vec![(PathBuf::new(), MAX_DEPTH)]);
+        while let Some((directory, depth)) = pending.pop() {
+            for entry in fs::read_dir(dev.join(&directory)).into_iter().flatten().flatten() {
+                let path = directory.join(entry.file_name());
+                let is_own = PRIVATE_ENTRIES.iter().any(|own| path == Path::new(own));
                 let Some(node) = entry.metadata().ok().filter(|_| !is_own) else { continue };
                 let access = (if groups.contains(&node.gid()) { node.mode() >> 3 } else { node.mode() }) & 0o7;
                 let kind = node.file_type();
                 if kind.is_dir() && access & 0o1 != 0 && depth > 0 {
-                    folders.push((path, depth - 1));
+                    pending.push((path, depth - 1));
                 } else if (kind.is_char_device() || kind.is_block_device()) && access & 0o6 != 0 {
                     found.push(Self {
                         path,
@@ -63,25 +62,25 @@ impl Device {
     }
 }
 
-/// Fills an empty /dev, whose folders and links belong to this id.
+/// Populates an empty /dev. Its directories and symlinks get `owner` as their user and group.
 pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
-    let give = |path: &Path| lchown(path, Some(owner), Some(owner));
-    give(dev)?;
+    let set_owner = |path: &Path| lchown(path, Some(owner), Some(owner));
+    set_owner(dev)?;
     for device in devices {
         let path = dev.join(&device.path);
         fs::create_dir_all(path.parent().unwrap_or(dev))?;
-        device.path.ancestors().skip(1).try_for_each(|folder| give(&dev.join(folder)))?;
+        device.path.ancestors().skip(1).try_for_each(|directory| set_owner(&dev.join(directory)))?;
         let kind = if device.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
         node(&path, kind, device.number, device.access * 0o111)?;
     }
     for (name, target) in LINKS {
         symlink(target, dev.join(name))?;
-        give(&dev.join(name))?;
+        set_owner(&dev.join(name))?;
     }
     Ok(())
 }
 
-/// Makes a node with this mode, whatever the umask.
+/// Creates a device node with exactly this mode, regardless of the umask.
 pub(super) fn node(path: &Path, kind: FileType, number: u64, mode: u32) -> io::Result<()> {
     rustix::fs::mknodat(CWD, path, kind, Mode::empty(), number)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_has_the_devices_of_a_plain_job_with_the_same_access() {
+    fn root_gets_the_same_device_access_as_an_ordinary_job() {
         let (host, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::create_dir(host.path().join("dri")).unwrap();
         let nodes =

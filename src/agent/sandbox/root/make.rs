@@ -1,12 +1,12 @@
-//! The maker: the process that makes one root, says what came of it, and ends.
+//! The *maker*: a helper process that creates one fresh root, records the result and exits.
 //!
-//! It needs nothing of the agent, which may die meanwhile. Its standard input holds the root's lock, so that whoever waits for the
-//! root goes on when the maker ends, in whichever way.
+//! It does not depend on the agent, which may crash in the meantime. Its standard input holds the root's lock, so
+//! anyone waiting for the root continues when the maker exits, however that happens. Cleaning removes whatever it
+//! created, even after a failure.
 //!
-//! Invariants
-//! * It is in the token's group before it starts anything.
+//! # Invariants
 //!
-//! Never here: removing what it has made; cleaning does that, also after a failure.
+//! * The maker enters the token's cgroup before it starts any process.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -20,86 +20,92 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 
 use super::first::READY;
 use super::ids::Namespaces;
-use super::{GROUP, MADE, Made, ROOT, RootSpec, SPEC, Tried as _, layers, network};
+use super::{CGROUP_LINK, ErrorContext as _, Made, RESULT_FILE, ROOT, RootSpec, SPEC, layers, network};
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::{process, record};
 use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 
-/// What the job may hand on to groups of its own, as container engines do, as far as the host has it.
+/// The cgroup controllers delegated to the job, where the host has them. Container engines use them for their own
+/// cgroups.
 const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
-/// Makes the root of this folder, in this group.
-pub(crate) fn make(folder: &Path, group: &Path) -> ExitCode {
+/// Creates the fresh root described in `directory`, in the cgroup `group`.
+pub(crate) fn make(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
-    let ready = made(folder, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
-    let made = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
+    let ready = create_root(directory, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
+    let result = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
     failpoint::hit("agent.root.before_record");
-    ExitCode::from(u8::from(record::write_unsynced(&folder.join(MADE), &made).is_err()))
+    ExitCode::from(u8::from(record::write_unsynced(&directory.join(RESULT_FILE), &result).is_err()))
 }
 
-fn made(folder: &Path, group: &Path) -> io::Result<Id> {
-    let spec: RootSpec = record::read(&folder.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
+    let spec: RootSpec = record::read(&directory.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
-    enter_groups(&Cgroup::at(group.to_owned()), &spec).tried("cgroup")?;
-    std::os::unix::fs::symlink(group.join("job"), folder.join(GROUP))?;
+    enter_groups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
+    std::os::unix::fs::symlink(group.join("job"), directory.join(CGROUP_LINK))?;
     failpoint::hit("agent.root.after_group");
     let namespaces = Namespaces::make(0, spec.ids, spec.network.is_own)?;
-    unshare(UnshareFlags::NEWNS).tried("the agent must run as root on the host itself: it cannot mount")?;
+    unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    let staging = folder.join("staging");
+    let staging = directory.join("staging");
     fs::create_dir(&staging)?;
-    rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").tried("tmpfs")?;
+    rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").context("tmpfs")?;
     std::env::set_current_dir(&staging)?;
-    layers::stage(folder, &spec, &namespaces.user)?;
+    layers::stage(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
-    if spec.network.leads_out() {
+    if spec.network.needs_pasta() {
         network::open_tun(&staging)?;
     }
     privileges::allow_many_files();
 
-    // From here on without any right over the host, but as the owner of its root's files.
+    // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
-    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User)).tried("enter the ids")?;
-    let (log, mut pasta) = (folder.join("pasta.log"), None);
+    move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User))
+        .context("enter the user namespace")?;
+    let (log, mut pasta) = (directory.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
-        pasta = spec.network.leads_out().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).tried("enter the network")?;
-        network::raise_loopback()?;
+        pasta = spec.network.needs_pasta().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).context("enter the network")?;
+        network::bring_up_loopback()?;
         super::filter::drop_flagless_segments();
     }
     failpoint::hit("agent.root.after_network");
-    unshare(UnshareFlags::NEWPID).tried("processes of its own")?;
-    pass_on_all_rights()?;
+    unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
+    keep_all_capabilities_on_exec()?;
     let mut command = Launcher::again().command(&HelperTask::FirstOfRoot {})?;
-    let (mut said_by, says) = io::pipe()?;
-    let mut first = command.env_clear().stdin(Stdio::piped()).stdout(says.try_clone()?).stderr(says).spawn()?;
+    let (mut reader, writer) = io::pipe()?;
+    let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);
     failpoint::hit("agent.root.after_first");
     if pasta.map(|mut pasta| pasta.wait()).transpose()?.is_some_and(|ended| !ended.success()) {
         let _ = first.kill();
         let log = fs::read_to_string(&log).unwrap_or_default();
         let mut lines = log.lines().filter(|line| !line.ends_with("to syslog"));
-        return Err(io::Error::other(format!("pasta gives no network: {}", lines.next_back().unwrap_or_default())));
+        return Err(io::Error::other(format!(
+            "pasta failed to set up the network: {}",
+            lines.next_back().unwrap_or_default()
+        )));
     }
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
-    // The end of its input says that the network is there.
+    // Closing its input tells the first process that the network is ready.
     drop(first.stdin.take());
-    let mut said = Vec::new();
-    said_by.read_to_end(&mut said)?;
-    match (id, String::from_utf8_lossy(&said).trim()) {
+    let mut report = Vec::new();
+    reader.read_to_end(&mut report)?;
+    match (id, String::from_utf8_lossy(&report).trim()) {
         (Some(id), READY) => Ok(id),
         (_, "" | READY) => Err(io::Error::other("its first process was killed")),
         (_, why) => Err(io::Error::other(why.to_owned())),
     }
 }
 
-/// Enters the maker's group, and makes the job's. That one has the limits, and what is below it belongs to the job.
+/// Enters the maker's cgroup and creates the job's. The job's cgroup has the limits, and everything below it is
+/// delegated to the job.
 fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
-    // While it is still in the agent's group, by which the unit is known.
+    // Do this while still in the agent's cgroup, which identifies the systemd unit.
     for name in CONTROLLERS {
-        crate::os::cgroup::hand_down(group.path(), name);
+        crate::os::cgroup::enable_controller(group.path(), name);
     }
     group.child(ROOT).enter()?;
     let job = group.child("job");
@@ -109,19 +115,19 @@ fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
             chown(group.join(own), Some(spec.ids), Some(spec.ids))?;
         }
     }
-    // Without that controller each of its processes has a limit, see `enter`.
+    // Without the pids controller, each process gets an rlimit instead (see `enter`).
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
     spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)))
 }
 
-/// Has the next program keep all rights over the user namespace, in which its user is not root yet.
-fn pass_on_all_rights() -> io::Result<()> {
+/// Lets the next executed program keep all capabilities in the user namespace, where its user is not yet root.
+fn keep_all_capabilities_on_exec() -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     sets.inheritable = sets.permitted;
     rustix::thread::set_capabilities(None, sets)?;
     let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
-    for right in all.filter(|right| sets.permitted.contains(*right)) {
-        rustix::thread::configure_capability_in_ambient_set(right, true)?;
+    for capability in all.filter(|capability| sets.permitted.contains(*capability)) {
+        rustix::thread::configure_capability_in_ambient_set(capability, true)?;
     }
     Ok(())
 }

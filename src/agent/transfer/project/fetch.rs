@@ -1,13 +1,13 @@
-//! The caller's side of `--fetch`: results of a job are written into the project.
+//! The client's side of `--fetch`, which writes a job's results into the local project.
 //!
-//! A job chooses what comes, so nothing of it is trusted.
+//! The job controls what is sent, so none of it is trusted.
 //!
-//! Invariants
-//! * Only paths that were asked for are written, never in a `.git`, and never through a link.
-//! * A link that comes leads to no place outside the project.
-//! * A file is whole or stays as it was. One that was changed here while the job ran stays in any case.
+//! # Invariants
 //!
-//! Never here: the connection.
+//! * Only requested paths are written, never inside `.git` and never through a symlink.
+//! * A received symlink never points outside the project.
+//! * A file is either replaced completely or left unchanged. A file that was modified locally while the job ran is
+//!   never replaced.
 
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
@@ -18,99 +18,109 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::bad;
-use super::files::{self, NewFile, Tree, above, as_path};
+use super::files::{self, NewFile, Tree, as_path, parent_of};
 use super::index::{Hash, changed_at, hash_of};
+use super::protocol_error;
 use super::stream::Reader;
 use crate::transfer::stage::Stage;
-use crate::transfer::{Report, at, pattern, shown, words};
+use crate::transfer::{Report, error_message, pattern, shown, with_path};
 
-/// What is to be fetched, and where to.
+/// The results to fetch, and where to put them.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// The folder that stands for the job's working folder.
+    /// The local directory that corresponds to the job's working directory.
     pub top: PathBuf,
-    /// Paths and patterns from there on.
+    /// The paths and patterns to fetch, relative to `top`.
     pub paths: Vec<PathBuf>,
-    /// When the job began. What was changed here since then stays.
+    /// The time at which the job started. Local files modified since then are not replaced.
     pub since: SystemTime,
-    /// Follows the name of a result whose place such a file has.
+    /// The suffix to append to a result's name if the local file was modified during the job.
     pub suffix: String,
 }
 
-/// Writes the results that come, and gives the path of each that was new here. One that cannot be put in its place is reported.
+/// Receives results and writes them into the project. Returns the paths of the files that were created or changed. A
+/// file that cannot be written is reported and skipped.
 ///
 /// # Errors
-/// The stream was cut, has what was not asked for, or there is no room.
+///
+/// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
     let (mut from, mut tree, mut fetched) = (Reader::new(from)?, Tree::new(&wanted.top), Vec::new());
     loop {
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
-            _ => return Err(bad("a part is out of place")),
+            _ => return Err(protocol_error("received an unexpected message")),
         };
         let (kind, path) = (files::kind_of(&file)?, as_path(&file.path));
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::covers(asked, path)) {
-            return Err(bad(&format!("{} was not asked for", shown(path))));
+            return Err(protocol_error(&format!("{} was not asked for", shown(path))));
         }
         let stage = match prepare(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
-                report.failed(path, words(&error));
+                report.failed(path, error_message(&error));
                 from.content(|_| Ok(()))?;
                 continue;
             }
         };
         let new = stage.0.join("new");
-        let Some(hash) = take(&file, &new, &mut from, report)? else { continue };
-        match put(wanted, &mut tree, (&file, hash), &new, report) {
+        let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
+        match place_result(wanted, &mut tree, (&file, hash), &new, report) {
             Ok(written) => fetched.extend(written),
-            Err(error) => report.failed(path, words(&error)),
+            Err(error) => report.failed(path, error_message(&error)),
         }
     }
 }
 
-/// Makes the folder that a result is for, and one in it where the result arrives.
+/// Creates a result's parent directory, and a staging directory inside it.
 fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
-    // Git runs what its settings name. Some file systems take `.GIT` for the same.
+    // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("nothing is fetched into .git"));
     }
-    let folder = above(path).unwrap_or_default();
-    if !folder.is_empty() {
-        tree.make_folder(folder, &|_| Err(io::Error::other("is a file or a link here, and a folder on the worker")))?;
+    let directory = parent_of(path).unwrap_or_default();
+    if !directory.is_empty() {
+        tree.create_directory(directory, &|_| {
+            Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
+        })?;
     }
-    Stage::make(&tree.path(folder), false)
+    Stage::make(&tree.path(directory), false)
 }
 
-/// Writes a result to `new`, and gives its hash; none where it is left out.
-fn take(file: &ProjectFile, new: &Path, from: &mut Reader<impl Read>, report: &mut Report) -> io::Result<Option<Hash>> {
+/// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
+fn receive_result(
+    file: &ProjectFile,
+    new: &Path,
+    from: &mut Reader<impl Read>,
+    report: &mut Report,
+) -> io::Result<Option<Hash>> {
     let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
-    let named = |error: io::Error| at(path, &error);
+    let with_context = |error: io::Error| with_path(path, &error);
     let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {
         let Some(target) = from.link()? else { return Ok(None) };
         if !stays_inside(path, as_path(&target)) {
             let target = shown(as_path(&target));
-            report.noted(path, format_args!("is a link to {target}, outside the project, and is left out"));
+            report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
             return Ok(None);
         }
         hasher.update(&target);
-        std::os::unix::fs::symlink(as_path(&target), new).map_err(named)?;
+        std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
         true
     } else {
-        let mut written = NewFile::create(new, file.mode).map_err(named)?;
+        let mut written = NewFile::create(new, file.mode).map_err(with_context)?;
         let is_whole = from.content(|data| {
             hasher.update(data);
-            written.write(data).map_err(named)
+            written.write(data).map_err(with_context)
         })?;
-        written.end().map_err(named)?;
+        written.end().map_err(with_context)?;
         is_whole
     };
     Ok(is_whole.then(|| hash_of(&hasher)))
 }
 
-/// Whether a link leads to a place in the project. It may go up only at its beginning, where the folders are known to be no links.
+/// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where
+/// the directories are known not to be symlinks.
 fn stays_inside(link: &Path, target: &Path) -> bool {
     let parts: Vec<_> = target.components().filter(|part| *part != Component::CurDir).collect();
     let up = parts.iter().take_while(|part| **part == Component::ParentDir).count();
@@ -118,8 +128,8 @@ fn stays_inside(link: &Path, target: &Path) -> bool {
     up < link.iter().count() && parts[up..].iter().all(is_name)
 }
 
-/// Puts a result in its place, and gives its path; none where the same is there already.
-fn put(
+/// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
+fn place_result(
     wanted: &Wanted,
     tree: &mut Tree,
     (file, hash): (&ProjectFile, Hash),
@@ -127,19 +137,19 @@ fn put(
     report: &mut Report,
 ) -> io::Result<Option<PathBuf>> {
     let (mut path, place) = (file.path.clone(), tree.path(&file.path));
-    // Kind, and whether it is executable.
-    let is_like = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
-    match tree.look(&path)? {
+    // Compare only the file type and the owner's executable bit.
+    let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
+    match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
-            return Err(io::Error::other("is a file on the worker, and none here"));
+            return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
         }
-        Some(old) if is_like(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
+        Some(old) if has_same_mode(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
         Some(old) if changed_at(&old) > wanted.since => {
             path.extend_from_slice(wanted.suffix.as_bytes());
             let other = shown(as_path(&path));
-            report.noted(
+            report.warn(
                 as_path(&file.path),
-                format_args!("was changed here meanwhile, and stays: the job's is {other}"),
+                format_args!("was modified locally during the job and was kept; the job's version is in {other}"),
             );
         }
         _ => {}

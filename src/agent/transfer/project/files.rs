@@ -1,6 +1,5 @@
-//! Files below a folder, as both sides look at them, read them and write them: without following a link on the way.
-//!
-//! Never here: what is done with them.
+//! Inspects, reads and writes a project's files without following symlinks in their paths. Both sides of a sync use
+//! this.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -16,28 +15,29 @@ use rustix::fs::{FileType, OFlags};
 
 use super::index::{Hash, hash_of};
 use super::stream::Writer;
-use super::{PATH_MAX, bad};
-use crate::transfer::{at, is_below, limits, stage};
+use super::{PATH_MAX, protocol_error};
+use crate::transfer::{is_below, limits, stage, with_path};
 
-/// A path as the exchange has it.
+/// Converts a path from its protocol form, which is raw bytes.
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// The folder that a path is in; none at the top.
-pub(super) fn above(path: &[u8]) -> Option<&[u8]> {
+/// Returns a path's parent directory, or `None` for a top-level entry.
+pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
-/// The kind of a file that the other side has named.
+/// Validates a file entry from the other side and returns its type.
 pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
     let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
-    if is_known && is_path { Ok(kind) } else { Err(bad("a file has no proper path or kind")) }
+    if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has an invalid path or type")) }
 }
 
-/// Kind and permissions, as far as they mean something. None for what is no file, link or folder.
+/// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,
+/// symlink or directory.
 pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
     match FileType::from_raw_mode(found.mode()) {
         FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | found.mode() & 0o777),
@@ -46,69 +46,72 @@ pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
     }
 }
 
-/// A folder, with those below it that were found to be folders and no links.
+/// A project's directory tree, with a cache of the subdirectories known not to be symlinks.
 #[derive(Debug)]
 pub(super) struct Tree {
     top: PathBuf,
-    folders: HashSet<Vec<u8>>,
+    known_directories: HashSet<Vec<u8>>,
 }
 
 impl Tree {
     pub(super) fn new(top: &Path) -> Self {
-        Self { top: top.to_owned(), folders: HashSet::new() }
+        Self { top: top.to_owned(), known_directories: HashSet::new() }
     }
 
     pub(super) fn path(&self, path: &[u8]) -> PathBuf {
         self.top.join(as_path(path))
     }
 
-    /// What is at a path; none where nothing is, or the way there is not of folders alone.
-    pub(super) fn look(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
-        if let Some(folder) = above(path)
-            && !self.folders.contains(folder)
+    /// Returns the metadata at a path. Returns `None` if nothing is there, or if one of its parents is not a real
+    /// directory.
+    pub(super) fn metadata(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
+        if let Some(directory) = parent_of(path)
+            && !self.known_directories.contains(directory)
         {
-            if !self.look(folder)?.is_some_and(|found| found.is_dir()) {
+            if !self.metadata(directory)?.is_some_and(|found| found.is_dir()) {
                 return Ok(None);
             }
-            self.folders.insert(folder.to_vec());
+            self.known_directories.insert(directory.to_vec());
         }
         match fs::symlink_metadata(self.path(path)) {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(as_path(path), &error)),
+            Err(error) => Err(with_path(as_path(path), &error)),
         }
     }
 
-    /// Makes a folder and those above it. `in_the_way` gets what is there in place of one.
-    pub(super) fn make_folder(
+    /// Creates a directory and its parents. `in_the_way` is called for any non-directory that occupies one of those
+    /// paths.
+    pub(super) fn create_directory(
         &mut self,
-        folder: &[u8],
+        directory: &[u8],
         in_the_way: &impl Fn(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
-        if self.folders.contains(folder) {
+        if self.known_directories.contains(directory) {
             return Ok(());
         }
-        if let Some(above) = above(folder) {
-            self.make_folder(above, in_the_way)?;
+        if let Some(parent) = parent_of(directory) {
+            self.create_directory(parent, in_the_way)?;
         }
-        let path = self.path(folder);
+        let path = self.path(directory);
         let made = match fs::symlink_metadata(&path) {
             Ok(found) if found.is_dir() => Ok(()),
             Ok(_) => in_the_way(&path).and_then(|()| fs::create_dir(&path)),
             Err(_) => fs::create_dir(&path),
         };
-        made.map_err(|error| at(as_path(folder), &error))?;
-        self.folders.insert(folder.to_vec());
+        made.map_err(|error| with_path(as_path(directory), &error))?;
+        self.known_directories.insert(directory.to_vec());
         Ok(())
     }
 
-    /// A folder may have gone, and something else have taken its place.
-    pub(super) fn forget_folders(&mut self) {
-        self.folders.clear();
+    /// Clears the cache of known directories, after one may have been replaced.
+    pub(super) fn forget_directories(&mut self) {
+        self.known_directories.clear();
     }
 }
 
-/// Gives the content of a file to `take`, piece by piece; that of a link is where it leads. The inner error is the file's.
+/// Passes a file's contents, or a symlink's target, to `take` in chunks. The inner error is from reading the file, and
+/// the outer one from `take`.
 fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<io::Result<()>> {
     if found.is_symlink() {
         return match fs::read_link(path) {
@@ -119,16 +122,16 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
     if !found.is_file() {
         return Ok(Ok(()));
     }
-    // One that has become a pipe since must not be waited for.
+    // Open without blocking, in case the file has been replaced by a pipe.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,
         Err(error) => return Ok(Err(error)),
     };
-    // No more than it had, so that a log which grows for ever comes to an end.
+    // Stop at the original length, so that an ever-growing log still ends.
     let mut left = found.len();
     while left > 0 {
-        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::DATA)];
+        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES)];
         match file.read(&mut data) {
             Ok(0) => break,
             Ok(length) => {
@@ -143,14 +146,15 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
     Ok(Ok(()))
 }
 
-/// The hash of a file's content.
+/// Returns the hash of a file's contents.
 pub(super) fn hash(path: &Path, found: &Metadata) -> io::Result<Hash> {
     let mut hasher = blake3::Hasher::new();
     read(path, found, |data| hasher.write_all(&data))??;
     Ok(hash_of(&hasher))
 }
 
-/// Sends a file with its content, and tells `sent` of each piece. The inner error is the file's.
+/// Sends a file with its contents, calling `sent` for each chunk. The inner error is from reading the file, and the
+/// outer one from the stream.
 pub(super) fn send(
     to: &mut Writer<impl Write>,
     file: ProjectFile,
@@ -184,7 +188,7 @@ pub(super) fn send_within(
     Ok(read)
 }
 
-/// A new file that is being written. Pieces of nothing but zeros become holes, so that a sparse image stays small.
+/// A new file being written. Chunks of zeros become holes, so that a sparse image stays small.
 pub(super) struct NewFile {
     pub(super) file: File,
     length: u64,
@@ -198,7 +202,7 @@ impl NewFile {
     }
 
     pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        static ZEROS: [u8; limits::DATA] = [0; limits::DATA];
+        static ZEROS: [u8; limits::MAX_DATA_BYTES] = [0; limits::MAX_DATA_BYTES];
         self.ends_in_hole = *data == ZEROS;
         if !self.ends_in_hole {
             self.file.write_all_at(data, self.length)?;
@@ -212,22 +216,22 @@ impl NewFile {
     }
 }
 
-/// Lets a folder's owner read and change it.
-pub(super) fn open_up(folder: &Path) {
-    if let Ok(found) = fs::symlink_metadata(folder)
+/// Gives a directory's owner full access to it.
+pub(super) fn grant_owner_access(directory: &Path) {
+    if let Ok(found) = fs::symlink_metadata(directory)
         && found.is_dir()
         && found.mode() & 0o700 != 0o700
     {
-        // Where that fails, what it was for fails as well.
-        let _ = fs::set_permissions(folder, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
+        // If this fails, the operation that needed the access reports the error.
+        let _ = fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
     }
 }
 
-/// Removes whatever is at a path.
+/// Removes the file or directory tree at a path, if there is one.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
-            stage::open_all(path);
+            stage::make_removable(path);
             fs::remove_dir_all(path)
         }),
         Ok(_) => fs::remove_file(path),

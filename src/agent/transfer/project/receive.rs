@@ -1,10 +1,9 @@
-//! The worker's side of a sync: it says what it has, and writes what comes.
+//! The worker's side of a sync, which reports the files that it has and writes the ones that it receives.
 //!
-//! Invariants
-//! * The list is written last. After a sync that was broken off, the next one finds other stamps, and compares contents.
-//! * All files of one sync have the same time, so that the order of their arrival makes no build tool do anything.
+//! # Invariants
 //!
-//! Never here: becoming the job's user, entering its view.
+//! * The index is written last. After an interrupted sync, the next one sees different stamps and compares contents.
+//! * All files in one sync get the same timestamp, so that their order of arrival does not trigger a rebuild.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -17,83 +16,90 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, NewFile, Tree, above, as_path};
-use super::index::{Index, Key, Known, Stamp, hash_of};
+use super::files::{self, NewFile, Tree, as_path, parent_of};
+use super::index::{Index, IndexEntry, Key, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, Place, bad, groups, sweep};
-use crate::transfer::{at, is_below};
+use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
+use crate::transfer::{is_below, with_path};
 
-/// Makes the working folder equal to the project that comes.
-pub(in crate::transfer) fn receive(place: &Place, from: impl Read, to: impl Write) -> io::Result<()> {
+/// Receives a project and makes the working directory match it.
+pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
-    let Part::Offer(offer) = from.next()? else { return Err(bad("no offer")) };
-    let key = Key::try_from(offer.key).map_err(|_| bad("no key"))?;
-    // One sync at a time, where the file system has locks.
-    let folder = File::open(&place.folder)?;
-    let _ = rustix::fs::flock(&folder, FlockOperation::LockExclusive);
+    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };
+    let key = Key::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
+    // Allow one sync at a time, if the file system supports locks.
+    let directory = File::open(&place.folder)?;
+    let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
     let index = Index::load(&place.list, &key);
     if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
         return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
     }
-    let mut arrival = Arrival { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
-    let there = arrival.look(index);
-    let count = groups::count_for(there.len());
-    to.say(Part::Summary(ProjectSummary { digests: groups::digests(&there, count) }))?;
+    let mut incoming =
+        IncomingProject { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+    let existing = incoming.existing_files(index);
+    let count = groups::count_for(existing.len());
+    to.send_now(Part::Summary(ProjectSummary { digests: groups::digests(&existing, count) }))?;
     let ignored = loop {
         match from.next()? {
             Part::Query(query) => {
                 let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
-                let mut files = there.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
+                let mut files = existing.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
                 files.try_for_each(|file| to.add(Part::File(file.clone())))?;
-                to.say(Part::Done(ProjectDone::default()))?;
+                to.send_now(Part::Done(ProjectDone::default()))?;
             }
-            Part::Removed(path) if is_below(&path) => arrival.remove(&path)?,
-            Part::File(file) if arrival.files.len() <= FILES_MAX => arrival.write(file, &mut from)?,
+            Part::Removed(path) if is_below(&path) => incoming.remove(&path)?,
+            Part::File(file) if incoming.files.len() <= FILES_MAX => incoming.write(file, &mut from)?,
             Part::Done(ignored) => break ignored,
-            _ => return Err(bad("a part is out of place")),
+            _ => return Err(protocol_error("received an unexpected message")),
         }
     };
-    sweep::sweep(&place.folder, &arrival.files, &ignored)?;
-    let mut index = Index { id: offer.id, lease: place.lease, files: arrival.files };
-    // The job begins after this, and nothing else writes here.
+    sweep::sweep(&place.folder, &incoming.files, &ignored)?;
+    let mut index = Index { id: offer.id, lease: place.lease, files: incoming.files };
+    // The job starts after this, and nothing else writes to these files.
     index.settle(SystemTime::now());
-    // Without it all is sent again next time. A job may have put anything in its way.
+    // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
+    // time.
     let _ = index.save(&place.list, &key);
     Ok(())
 }
 
-/// The project while it arrives.
-struct Arrival {
+/// The state of a project while it is being received.
+struct IncomingProject {
     tree: Tree,
-    files: HashMap<Vec<u8>, Known>,
-    /// What new files get as that of their last write.
+    files: HashMap<Vec<u8>, IndexEntry>,
+    /// The modification time to give to received files.
     time: SystemTime,
 }
 
-impl Arrival {
-    /// The files of the list that are still there, as they are. One that cannot be read is as good as gone.
-    fn look(&mut self, index: Index) -> Vec<ProjectFile> {
-        let mut there = Vec::with_capacity(index.files.len());
+impl IncomingProject {
+    /// Returns the current state of the indexed files that still exist. An unreadable file counts as missing.
+    fn existing_files(&mut self, index: Index) -> Vec<ProjectFile> {
+        let mut existing = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
         for (path, known) in index.files {
-            let Ok(Some(found)) = self.tree.look(&path) else { continue };
+            let Ok(Some(found)) = self.tree.metadata(&path) else { continue };
             let Some(mode) = files::mode_of(&found) else { continue };
-            let Ok(known) = Known::or_read(Some(&known), &self.tree.path(&path), &found, self.time) else { continue };
+            let Ok(known) = IndexEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time)
+            else {
+                continue;
+            };
             self.files.insert(path.clone(), known);
-            there.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
+            existing.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
         }
-        there
+        existing
     }
 
-    /// Does something in the folder of a path. A job may have closed that, and those above it.
+    /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
+    /// since a job may have restricted them.
     fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let folders: Vec<_> = std::iter::successors(above(path), |folder| above(folder)).collect();
-                files::open_up(&self.tree.path(b""));
-                for folder in folders.into_iter().rev() {
-                    if self.tree.look(folder).is_ok_and(|found| found.is_some()) {
-                        files::open_up(&self.tree.path(folder));
+                let directories: Vec<_> =
+                    std::iter::successors(parent_of(path), |directory| parent_of(directory)).collect();
+                files::grant_owner_access(&self.tree.path(b""));
+                for directory in directories.into_iter().rev() {
+                    if self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
+                        files::grant_owner_access(&self.tree.path(directory));
                     }
                 }
                 work(&mut self.tree)
@@ -104,31 +110,33 @@ impl Arrival {
 
     fn remove(&mut self, path: &[u8]) -> io::Result<()> {
         self.files.remove(path);
-        self.with_access(path, |tree| match tree.look(path)? {
-            // A folder may have what git ignores. The sweep decides.
-            Some(found) if !found.is_dir() => fs::remove_file(tree.path(path)).map_err(|e| at(as_path(path), &e)),
+        self.with_access(path, |tree| match tree.metadata(path)? {
+            // Leave directories to the sweep, since they may contain files that git ignores.
+            Some(found) if !found.is_dir() => {
+                fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e))
+            }
             _ => Ok(()),
         })
     }
 
-    /// Makes something at a path, in place of whatever is there or on the way there.
+    /// Creates something at a path, replacing whatever is at that path or blocks one of its parents.
     fn make<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_access(path, |tree| {
-            if let Some(folder) = above(path) {
-                tree.make_folder(folder, &files::remove)?;
+            if let Some(directory) = parent_of(path) {
+                tree.create_directory(directory, &files::remove)?;
             }
             let place = tree.path(path);
             let made = match make(&place) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     if fs::symlink_metadata(&place).is_ok_and(|found| found.is_dir()) {
-                        tree.forget_folders();
+                        tree.forget_directories();
                     }
-                    // Never written over: it may be running, or have another name in a cache.
+                    // Never overwrite a file in place, because it may be running or be hard-linked into a cache.
                     files::remove(&place).and_then(|()| make(&place))
                 }
                 made => made,
             };
-            made.map_err(|error| at(as_path(path), &error))
+            made.map_err(|error| with_path(as_path(path), &error))
         })
     }
 
@@ -142,16 +150,16 @@ impl Arrival {
             if kind == FileType::Symlink {
                 self.make(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
-                self.with_access(path, |tree| tree.make_folder(path, &files::remove))?;
+                self.with_access(path, |tree| tree.create_directory(path, &files::remove))?;
             }
-            self.tree.look(path)?
+            self.tree.metadata(path)?
         };
         let Some(found) = written else { return self.remove(path) };
-        self.files.insert(file.path, Known { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
+        self.files.insert(file.path, IndexEntry { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
         Ok(())
     }
 
-    /// Writes an ordinary file, and gives what it is afterwards; none if it was cut.
+    /// Writes a regular file and returns its metadata, or `None` if the sender marked it as incomplete.
     fn write_content(
         &mut self,
         file: &ProjectFile,
@@ -159,18 +167,18 @@ impl Arrival {
         hasher: &mut blake3::Hasher,
     ) -> io::Result<Option<Metadata>> {
         let mut new = self.make(&file.path, |place| NewFile::create(place, file.mode))?;
-        let named = |error: io::Error| at(as_path(&file.path), &error);
+        let with_context = |error: io::Error| with_path(as_path(&file.path), &error);
         let is_whole = from.content(|data| {
             hasher.update(data);
-            new.write(data).map_err(named)
+            new.write(data).map_err(with_context)
         })?;
         let finish = || {
             new.end()?;
-            // Whatever the umask.
+            // Set the permissions explicitly, regardless of the umask.
             new.file.set_permissions(fs::Permissions::from_mode(file.mode & 0o777))?;
             new.file.set_modified(self.time)?;
             new.file.metadata()
         };
-        Ok(Some(finish().map_err(named)?).filter(|_| is_whole))
+        Ok(Some(finish().map_err(with_context)?).filter(|_| is_whole))
     }
 }

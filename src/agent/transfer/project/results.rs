@@ -1,11 +1,10 @@
-//! The worker's side of `--fetch`: the files that were asked for, under the paths that they have in the working folder.
+//! The worker's side of `--fetch`, which sends the requested files with their paths relative to the working directory.
 //!
-//! A link that is named is followed, as `bazel-bin` is meant. Links within a folder stay links.
+//! A symlink that is requested by name, such as `bazel-bin`, is followed. Symlinks inside a directory are sent as
+//! links.
 //!
-//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core dump does not
-//! crowd out the reports, and files that do not fit are named in warnings.
-//!
-//! Never here: where they go, see `fetch`.
+//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core
+//! dump does not crowd out the reports, and files that do not fit are named in warnings.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -20,19 +19,21 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
 use super::index::changed_at;
 use super::stream::Writer;
-use super::{Place, files};
-use crate::transfer::{Report, limits, pattern, stage, words};
+use super::{ProjectLocation, files};
+use crate::transfer::{Report, error_message, limits, pattern, stage};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
 const MAX_NAMED: usize = 100;
-/// After this many files have been compressed only to find that they do not fit, the rest are judged by their uncompressed size.
+/// The number of files that may be trial-compressed in vain. After that, only a file's uncompressed size is considered.
 const MAX_FAILED_TRIALS: usize = 8;
-const NO_ROOM: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
+const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
-/// Sends what these paths and patterns stand for. One that stands for nothing is named, and is no failure.
+/// Sends the files that match these paths and patterns. A pattern that matches nothing produces a warning, not a
+/// failure.
+///
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(in crate::transfer) fn send_results(
-    place: &Place,
+    place: &ProjectLocation,
     paths: &[OsString],
     limit: Option<u64>,
     to: impl Write,
@@ -41,18 +42,19 @@ pub(in crate::transfer) fn send_results(
     let synced = fs::metadata(&place.list).ok().map(|list| changed_at(&list));
     let mut results = Results { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
-        let asked = place.folder.join(path);
-        let mut found = if asked.symlink_metadata().is_ok() { vec![asked] } else { pattern::expand(&asked) };
+        let requested = place.folder.join(path);
+        let mut found =
+            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand(&requested) };
         found.retain(|path| path.exists());
         let mut newest = None;
         for one in &found {
             newest = newest.max(results.list(one));
         }
         if found.is_empty() {
-            results.report.noted(Path::new(path), "no such file on the worker, so it is not fetched");
+            results.report.warn(Path::new(path), "no such file on the worker, so it is not fetched");
         } else if newest.is_some() && newest < synced {
-            // A report of the last run must not pass for one of this.
-            results.report.noted(Path::new(path), "was there before this job, which has not written it");
+            // Warn, so that a report from an earlier run is not mistaken for this job's.
+            results.report.warn(Path::new(path), "is left over from an earlier job; this job did not write it");
         }
     }
     let mut files = results.files;
@@ -67,7 +69,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
     let mut left_out = 0;
     for file in files {
         let size = file.metadata.len();
-        if size > limits::DATA as u64 {
+        if size > limits::MAX_DATA_BYTES as u64 {
             // This makes `written` exact, and saves the earlier files in case this process is stopped during a large one.
             to.flush()?;
         }
@@ -79,7 +81,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
                 if left_out <= MAX_NAMED {
-                    report.noted(&file.path, format_args!("{size} bytes, {NO_ROOM}"));
+                    report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
             Err(error) => report_error(report, &file.path, &error),
@@ -87,15 +89,15 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
         }
     }
     if left_out > MAX_NAMED {
-        (report.say)(format!("{} more files: {NO_ROOM}", left_out - MAX_NAMED));
+        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_NAMED));
     }
-    to.say(Part::Done(ProjectDone::default()))
+    to.send_now(Part::Done(ProjectDone::default()))
 }
 
 fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
     match error.kind() {
-        ErrorKind::NotFound => report.noted(path, "was removed meanwhile"),
-        _ => report.failed(path, words(error)),
+        ErrorKind::NotFound => report.warn(path, "was removed during the copy"),
+        _ => report.failed(path, error_message(error)),
     }
 }
 
@@ -129,7 +131,7 @@ impl ResultFile {
 struct Results<'a> {
     top: &'a Path,
     files: Vec<ResultFile>,
-    /// Two patterns may stand for one file.
+    /// The paths listed so far, since two patterns may match the same file.
     seen: HashSet<PathBuf>,
     report: &'a mut Report,
 }
@@ -137,15 +139,15 @@ struct Results<'a> {
 impl Results<'_> {
     /// Lists a file or a directory tree, and returns the latest change time of its files.
     fn list(&mut self, named: &Path) -> Option<SystemTime> {
-        let (mut open, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
-        while let Some((place, found)) = open.pop() {
+        let (mut pending, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
+        while let Some((place, found)) = pending.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
-            if path.file_name().is_some_and(|name| name == ".git" || stage::is_one(name)) {
+            if path.file_name().is_some_and(|name| name == ".git" || stage::is_staging_name(name)) {
                 continue;
             }
             let listed = match found {
                 Ok(found) if found.is_dir() => fs::read_dir(&place).map(|entries| {
-                    open.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
+                    pending.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
                 }),
                 Ok(found) => {
                     newest = newest.max(Some(changed_at(&found)));
@@ -162,7 +164,7 @@ impl Results<'_> {
 
     fn add(&mut self, path: &Path, place: PathBuf, metadata: Metadata) -> io::Result<()> {
         let Some(mode) = files::mode_of(&metadata).filter(|_| self.seen.insert(path.to_owned())) else { return Ok(()) };
-        // Behind a link that was named.
+        // Resolve a symlink that was requested by name.
         let source = if metadata.is_file() && place.is_symlink() { fs::canonicalize(place)? } else { place };
         self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata });
         Ok(())

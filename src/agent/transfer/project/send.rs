@@ -1,6 +1,4 @@
-//! The caller's side of a sync: it compares its files with what the worker has, and sends the difference.
-//!
-//! Never here: the connection.
+//! The client's side of a sync, which compares its files with the worker's and sends the differences.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -13,65 +11,68 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
 
 use super::files::{self, Tree, as_path};
-use super::index::{Index, Known, Stamp, hash_of};
+use super::index::{Index, IndexEntry, Stamp, hash_of};
 use super::stream::{Reader, Writer};
-use super::{FILES_MAX, bad, groups};
-use crate::transfer::{Report, at};
+use super::{FILES_MAX, groups, protocol_error};
+use crate::transfer::{Report, with_path};
 
-/// How often a file is sent that changes meanwhile.
-const TRIES: u32 = 3;
+/// The number of attempts to send a file that keeps changing while it is read.
+const MAX_SEND_ATTEMPTS: u32 = 3;
 
-/// A project where its caller has it.
+/// A project on the client, ready to be sent.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// Its outermost folder.
+    /// The project's root directory.
     pub top: PathBuf,
-    /// Its files, links and empty folders, each once. Those that are not there are passed over.
+    /// The paths of the project's files, symlinks and empty directories, without duplicates. Paths that do not exist
+    /// are skipped.
     pub paths: Vec<Vec<u8>>,
-    /// What tells it from other projects.
+    /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
-    /// A secret of the caller's, the same each time.
+    /// The client's secret key for signing indexes, which must be the same every time.
     pub key: [u8; 32],
-    /// The file that keeps hashes until the next time; none where there is no place for it.
+    /// The file that caches hashes between syncs, or `None` if there is nowhere to store it.
     pub index: Option<PathBuf>,
-    /// Which other files stay on the worker.
+    /// The ignore rules that decide which other files are kept on the worker.
     pub ignored: ProjectDone,
 }
 
-/// How far a sync is, in bytes of content. Another thread may look at it.
+/// The progress of a sync in bytes of file contents, which another thread may read.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// What is to be sent, once that is known.
+    /// The number of bytes to send, once that is known.
     pub total: AtomicU64,
-    /// What was sent.
+    /// The number of bytes sent so far.
     pub sent: AtomicU64,
 }
 
-/// What a sync came to.
+/// Statistics about a completed sync.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// Files of the project.
+    /// The number of files in the project.
     pub files: usize,
-    /// Those that the worker lacked, or had with another content.
+    /// The number of files that were missing or different on the worker.
     pub changed: usize,
-    /// Files that the worker had, and the project has no more.
+    /// The number of files removed from the worker because they are no longer in the project.
     pub removed: usize,
-    /// Bytes of content that were sent, before compression.
+    /// The number of content bytes sent, before compression.
     pub bytes: u64,
 }
 
-/// A file of the project.
-struct Listed {
+/// One of the project's files, as found on the client.
+struct ListedFile {
     file: ProjectFile,
     size: u64,
-    /// None until it was read.
-    known: Option<Known>,
+    /// The file's index entry, or `None` until it has been hashed.
+    known: Option<IndexEntry>,
 }
 
-/// Makes the worker's folder equal to the project. `planned` learns the path and size of each file that is about to be sent.
+/// Makes the worker's directory match the project. `planned` is called with the path and size of each file that is
+/// about to be sent.
 ///
 /// # Errors
-/// A file cannot be read, or the exchange was broken off.
+///
+/// Fails if a file cannot be read or the exchange is interrupted.
 pub fn send(
     source: Source,
     (from, to): (impl Read, impl Write),
@@ -80,15 +81,17 @@ pub fn send(
 ) -> io::Result<Sent> {
     let Source { top, paths, id, key, index: index_file, ignored } = source;
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
-    // First, so that the worker looks at its files while this side does.
-    to.say(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
+    // Send the offer first, so that the worker scans its files while we scan ours.
+    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
     let mut tree = Tree::new(&top);
-    let mut listed = look(&mut tree, paths, &index, report)?;
+    let mut listed = list_files(&mut tree, paths, &index, report)?;
 
-    let Part::Summary(summary) = from.next()? else { return Err(bad("no summary")) };
-    let (changed, removed) = match summary.digests.len() / groups::DIGEST {
-        // They are hashed on their way.
+    let Part::Summary(summary) = from.next()? else {
+        return Err(protocol_error("expected a summary of the worker's files"));
+    };
+    let (changed, removed) = match summary.digests.len() / groups::DIGEST_BYTES {
+        // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
         _ => {
             hash_all(&mut tree, &mut listed)?;
@@ -103,102 +106,104 @@ pub fn send(
     for number in changed {
         listed[number].known = send_file(&mut tree, &listed[number].file.path, &mut to, progress, report)?;
     }
-    to.say(Part::Done(ignored))?;
+    to.send_now(Part::Done(ignored))?;
 
-    let is_known = |one: &Listed| index.files.get(&one.file.path) == one.known.as_ref();
+    let is_known = |entry: &ListedFile| index.files.get(&entry.file.path) == entry.known.as_ref();
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
-        let files = listed.into_iter().filter_map(|one| Some((one.file.path, one.known?))).collect();
-        // Without it the files are read again next time.
+        let files = listed.into_iter().filter_map(|entry| Some((entry.file.path, entry.known?))).collect();
+        // If the index cannot be saved, the files are hashed again next time.
         let _ = Index { files, ..Index::default() }.save(&file, &key);
     }
     Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed), ..sent })
 }
 
-/// As git has it: whether a file is executable, and no more. Else two people with different umasks would send each other's files anew.
+/// Returns a file's mode as git sees it, keeping only whether it is executable. Otherwise, two people with different
+/// umasks would keep resending each other's files.
 fn mode_of(found: &Metadata) -> Option<u32> {
     let mode = files::mode_of(found)?;
     Some(if found.is_file() { mode & !0o777 | if mode & 0o100 == 0 { 0o644 } else { 0o755 } } else { mode })
 }
 
-/// The files that are there, with the hashes that still hold.
-fn look(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<Listed>> {
+/// Lists the paths that exist, with their cached hashes where those are still valid.
+fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
-        let Some(found) = tree.look(&path)? else { continue };
+        let Some(found) = tree.metadata(&path)? else { continue };
         let Some(mode) = mode_of(&found) else {
-            report.noted(as_path(&path), "is no file, link or folder, and is left out");
+            report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
         let known = index.files.get(&path).filter(|known| known.stamp == Some(Stamp::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
-        listed.push(Listed { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
+        listed.push(ListedFile { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
     }
     Ok(listed)
 }
 
-/// Gives each file its hash. One that has gone meanwhile has none, and so differs.
-fn hash_all(tree: &mut Tree, listed: &mut [Listed]) -> io::Result<()> {
-    for one in listed {
-        if one.known.is_none() {
+/// Hashes every file. A file that has disappeared gets no hash, and so counts as different.
+fn hash_all(tree: &mut Tree, listed: &mut [ListedFile]) -> io::Result<()> {
+    for entry in listed {
+        if entry.known.is_none() {
             let now = SystemTime::now();
-            let Some(found) = tree.look(&one.file.path)? else { continue };
-            // One that cannot be read is named when it is to be sent.
-            one.known = Known::or_read(None, &tree.path(&one.file.path), &found, now).ok();
+            let Some(found) = tree.metadata(&entry.file.path)? else { continue };
+            // An unreadable file is reported later, when it is sent.
+            entry.known = IndexEntry::cached_or_hashed(None, &tree.path(&entry.file.path), &found, now).ok();
         }
-        one.file.hash = one.known.map(|known| known.hash.to_vec()).unwrap_or_default();
+        entry.file.hash = entry.known.map(|known| known.hash.to_vec()).unwrap_or_default();
     }
     Ok(())
 }
 
-/// The numbers of the files that the worker lacks, and the paths of those that it has too many.
+/// Compares our files with the worker's. Returns the indexes of the files to send, and the paths to remove from the
+/// worker.
 fn compare(
-    listed: &[Listed],
+    listed: &[ListedFile],
     theirs: &[u8],
     from: &mut Reader<impl Read>,
     to: &mut Writer<impl Write>,
 ) -> io::Result<(Vec<usize>, Vec<Vec<u8>>)> {
-    let count = theirs.len() / groups::DIGEST;
-    let ours = groups::digests(listed.iter().map(|one| &one.file), count);
-    let pairs = ours.chunks(groups::DIGEST).zip(theirs.chunks(groups::DIGEST));
+    let count = theirs.len() / groups::DIGEST_BYTES;
+    let ours = groups::digests(listed.iter().map(|entry| &entry.file), count);
+    let pairs = ours.chunks(groups::DIGEST_BYTES).zip(theirs.chunks(groups::DIGEST_BYTES));
     let differs: Vec<bool> = pairs.map(|(ours, theirs)| ours != theirs).collect();
     let groups: Vec<u32> = (0..).zip(&differs).filter(|(_, differs)| **differs).map(|(group, _)| group).collect();
     if groups.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    to.say(Part::Query(ProjectQuery { groups }))?;
-    let mut there = HashMap::new();
+    to.send_now(Part::Query(ProjectQuery { groups }))?;
+    let mut worker_files = HashMap::new();
     loop {
         match from.next()? {
-            Part::File(file) if there.len() < FILES_MAX => {
+            Part::File(file) if worker_files.len() < FILES_MAX => {
                 files::kind_of(&file)?;
-                there.insert(file.path.clone(), file);
+                worker_files.insert(file.path.clone(), file);
             }
             Part::Done(_) => break,
-            _ => return Err(bad("no list of files")),
+            _ => return Err(protocol_error("expected a list of files")),
         }
     }
     let mut changed = Vec::new();
-    for (number, Listed { file, .. }) in listed.iter().enumerate() {
-        if differs[groups::group_of(&file.path, count)] && there.remove(&file.path).as_ref() != Some(file) {
+    for (number, ListedFile { file, .. }) in listed.iter().enumerate() {
+        if differs[groups::group_of(&file.path, count)] && worker_files.remove(&file.path).as_ref() != Some(file) {
             changed.push(number);
         }
     }
-    Ok((changed, there.into_keys().collect()))
+    Ok((changed, worker_files.into_keys().collect()))
 }
 
-/// Sends a file as it is at this moment, and gives what is known of it.
+/// Sends a file's current contents and returns its index entry, or `None` if it disappeared or kept changing.
 fn send_file(
     tree: &mut Tree,
     path: &[u8],
     to: &mut Writer<impl Write>,
     progress: &Progress,
     report: &mut Report,
-) -> io::Result<Option<Known>> {
-    for _ in 0..TRIES {
+) -> io::Result<Option<IndexEntry>> {
+    for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
-        let found = tree.look(path)?;
+        let found = tree.metadata(path)?;
         let Some((found, mode)) = found.and_then(|found| mode_of(&found).map(|mode| (found, mode))) else {
-            // An editor's temporary file, say.
+            // The file has disappeared, as an editor's temporary file might.
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
         let mut hasher = blake3::Hasher::new();
@@ -208,15 +213,17 @@ fn send_file(
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
         })?;
         match read {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(as_path(path), &error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())
-                if tree.look(path)?.is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
+                if tree
+                    .metadata(path)?
+                    .is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
             {
-                return Ok(Some(Known::new(hash_of(&hasher), &found, now)));
+                return Ok(Some(IndexEntry::new(hash_of(&hasher), &found, now)));
             }
             Ok(()) | Err(_) => {}
         }
     }
-    report.noted(as_path(path), "changed each time while it was sent");
+    report.warn(as_path(path), "kept changing while it was being sent");
     Ok(None)
 }

@@ -1,6 +1,4 @@
-//! The two streams of the exchange: parts, compressed with zstd.
-//!
-//! Never here: what the parts mean.
+//! Reads and writes the zstd-compressed streams of parts that a project sync exchanges.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -8,14 +6,14 @@ use prost::Message as _;
 use remuda_wire::agent::v1::ProjectPart;
 use remuda_wire::agent::v1::project_part::Part;
 
-use super::{PATH_MAX, bad};
+use super::{PATH_MAX, protocol_error};
 use crate::transfer::limits;
 use crate::transfer::parts::PartReader;
 
-/// zstd's own default: faster than most disks and networks.
-const LEVEL: i32 = 3;
+/// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
+const COMPRESSION_LEVEL: i32 = 3;
 
-/// Writes parts.
+/// Encodes and compresses parts.
 pub(super) struct Writer<W: Write> {
     to: zstd::Encoder<'static, Counted<BufWriter<W>>>,
     bytes: Vec<u8>,
@@ -23,8 +21,8 @@ pub(super) struct Writer<W: Write> {
 
 impl<W: Write> Writer<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
-        let to = Counted { inner: BufWriter::with_capacity(limits::PIECE, to), bytes: 0 };
-        Ok(Self { to: zstd::Encoder::new(to, LEVEL)?, bytes: Vec::new() })
+        let to = Counted { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
+        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, bytes: Vec::new() })
     }
 
     /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
@@ -42,8 +40,8 @@ impl<W: Write> Writer<W> {
         self.to.write_all(&self.bytes)
     }
 
-    /// Adds a part that the other side waits for.
-    pub(super) fn say(&mut self, part: Part) -> io::Result<()> {
+    /// Writes a part and flushes it, because the other side is waiting for it.
+    pub(super) fn send_now(&mut self, part: Part) -> io::Result<()> {
         self.add(part)?;
         self.flush()
     }
@@ -67,19 +65,19 @@ impl<W: Write> Write for Counted<W> {
     }
 }
 
-/// Reads parts.
+/// Decompresses and decodes parts.
 pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(from: R) -> io::Result<Self> {
-        Ok(Self(PartReader::new(BufReader::with_capacity(limits::DATA, zstd::Decoder::new(from)?))))
+        Ok(Self(PartReader::new(BufReader::with_capacity(limits::MAX_DATA_BYTES, zstd::Decoder::new(from)?))))
     }
 
-    /// The next part that is known.
+    /// Reads the next part, skipping kinds that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             let message = self.0.message::<ProjectPart>().map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the exchange of files was cut short"),
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the file transfer ended unexpectedly"),
                 _ => error,
             })?;
             if let Some(part) = message.part {
@@ -88,23 +86,24 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Gives the content of the file that has begun to `take`, piece by piece. False: it was cut.
+    /// Passes the current file's contents to `take` in chunks. Returns `false` if the sender marked the file as
+    /// incomplete.
     pub(super) fn content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
         loop {
             match self.next()? {
                 Part::Data(data) => take(&data)?,
                 Part::End(end) => return Ok(!end.cut),
-                _ => return Err(bad("a file does not end")),
+                _ => return Err(protocol_error("a file has no end marker")),
             }
         }
     }
 
-    /// Where the link leads that has begun; none if it was cut.
+    /// Reads the current symlink's target. Returns `None` if the sender marked it as incomplete.
     pub(super) fn link(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut target = Vec::new();
         let is_whole = self.content(|data| {
             target.extend_from_slice(data);
-            if target.len() > PATH_MAX { Err(bad("a link is too long")) } else { Ok(()) }
+            if target.len() > PATH_MAX { Err(protocol_error("a symlink's target is too long")) } else { Ok(()) }
         })?;
         Ok(is_whole.then_some(target))
     }

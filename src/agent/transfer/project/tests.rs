@@ -1,4 +1,5 @@
-//! After a sync the worker has what the caller has, by the word of git itself; and results reach no place that was not asked for.
+//! Tests that a sync gives the worker the same files as the client, as verified by git, and that results are only
+//! written where requested.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -20,7 +21,7 @@ use super::stream::Writer;
 use super::*;
 use crate::transfer::Report;
 
-/// A caller's folder `here`, and a worker's `there`.
+/// A client directory named `here` and a worker directory named `there`.
 struct Pair(TempDir);
 
 impl Pair {
@@ -37,22 +38,22 @@ impl Pair {
         self.0.path().join(name)
     }
 
-    fn git(&self, side: &str, words: &[&str]) -> Vec<u8> {
+    fn git(&self, side: &str, arguments: &[&str]) -> Vec<u8> {
         let mut git = Command::new("git");
         git.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("GIT_CONFIG_NOSYSTEM", "1");
         git.env("GIT_DIR", self.path("git")).env("GIT_WORK_TREE", self.path(side)).current_dir(self.path(side));
-        let said = git.args(words).output().unwrap();
-        assert!(said.status.success(), "{said:?}");
-        said.stdout
+        let output = git.args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
     }
 
-    /// The files that git sees on a side.
+    /// Lists the files that git sees on one side.
     fn seen(&self, side: &str) -> Vec<Vec<u8>> {
         let list = self.git(side, &["ls-files", "-z", "--others", "--exclude-standard"]);
         list.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect()
     }
 
-    /// Those, each with kind, executable bit and content.
+    /// Returns the type, executable bit and contents of each file that git sees on one side.
     fn content(&self, side: &str) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
         let read = |path: Vec<u8>| {
             let place = self.path(side).join(OsStr::from_bytes(&path));
@@ -72,7 +73,7 @@ impl Pair {
             index: Some(self.path("index")),
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
         };
-        let place = Place { folder: self.path("there"), list: self.path("list"), lease };
+        let place = ProjectLocation { folder: self.path("there"), list: self.path("list"), lease };
         let ((asked, ask), (answered, answer)) = (io::pipe()?, io::pipe()?);
         let worker = std::thread::spawn(move || receive(&place, asked, answer));
         let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
@@ -83,18 +84,18 @@ impl Pair {
         self.sync_as("shop", 1).unwrap()
     }
 
-    /// Waits until what was written so far is trusted by its stamp.
+    /// Waits until the files written so far have reliable stamps, then syncs.
     fn settle(&self) {
         std::thread::sleep(Duration::from_millis(25));
         self.sync();
     }
 }
 
-/// Few, so that they meet: as file, link and folder in turn.
+/// The file names to choose from. There are few, so that each gets reused as a file, a symlink and a directory.
 const NAMES: [&[u8]; 7] = [b"a", b"b", b"out", b"x.o", b"-n \"\n\\", b"\xff\xfe", b"keep.o"];
 const RULES: [&str; 5] = ["*.o\n", "*.o\n!keep.o\n", "/out/\n", "b/**\n!b/a\n", "# none\n"];
 
-/// Does what a person or a job does to some path of a side.
+/// Makes a random edit to one side, as a person or a job might.
 fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> {
     let mut path = pair.path(side);
     for _ in 0..random.random_range(1..4) {
@@ -109,7 +110,7 @@ fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> 
     }
     let targets = ["a".into(), ".".into(), "..".into(), "nowhere".into(), pair.path("outside")];
     match random.random_range(0..12) {
-        // Of the same size, and with the same time.
+        // Keep the size and the modification time the same.
         byte @ 0..5_u8 => {
             fs::write(&path, [byte]).and_then(|()| File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH))
         }
@@ -121,7 +122,7 @@ fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> 
 }
 
 #[test]
-fn the_worker_has_what_git_sees_here() {
+fn worker_matches_the_client_after_random_edits() {
     for seed in 0..60 {
         let (pair, mut random) = (Pair::new(), rand::rngs::StdRng::seed_from_u64(seed));
         fs::write(pair.path("outside/a"), "not the project's").unwrap();
@@ -140,7 +141,7 @@ fn the_worker_has_what_git_sees_here() {
 }
 
 #[test]
-fn what_git_ignores_stays_on_the_worker_and_unchanged_files_keep_their_time() {
+fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
     let pair = Pair::new();
     for (path, text) in [("here/.gitignore", "*.o\n/target/\n"), ("here/a.c", "a"), ("here/b.c", "b")] {
         fs::write(pair.path(path), text).unwrap();
@@ -160,7 +161,7 @@ fn what_git_ignores_stays_on_the_worker_and_unchanged_files_keep_their_time() {
 }
 
 #[test]
-fn a_change_that_keeps_size_and_time_is_undone_even_where_the_job_rewrites_the_list() {
+fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
     for rewrites_list in [false, true] {
         let pair = Pair::new();
         let file = pair.path("there/check.sh");
@@ -189,43 +190,48 @@ fn one_lease_has_one_project() {
     assert_eq!(pair.sync_as("another", 2).unwrap().changed, 0);
 }
 
-/// Fetches `asked` from a worker that sends these files, and links where the text begins with `-> `. The lines said, or the error.
-fn fetched(pair: &Pair, asked: &str, comes: &[(&str, &str)]) -> Result<Vec<String>, String> {
+/// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
+/// Returns the reported lines, or the error.
+fn fetched(pair: &Pair, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
     let mut to = Writer::new(&mut stream).unwrap();
-    for (path, text) in comes {
+    for (path, text) in incoming {
         let (mode, data) = text.strip_prefix("-> ").map_or((0o106_755, *text), |target| (0o120_000, target));
         to.add(Part::File(ProjectFile { path: (*path).into(), mode, hash: Vec::new() })).unwrap();
         to.add(Part::Data(data.into())).and_then(|()| to.add(Part::End(ProjectFileEnd::default()))).unwrap();
     }
-    to.say(Part::Done(ProjectDone::default())).unwrap();
+    to.send_now(Part::Done(ProjectDone::default())).unwrap();
     drop(to);
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let said = Arc::clone(&lines);
-    let wanted =
-        Wanted { top: pair.path("here"), paths: vec![asked.into()], since: SystemTime::now(), suffix: ".job".into() };
-    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+    let collected = Arc::clone(&lines);
+    let wanted = Wanted {
+        top: pair.path("here"),
+        paths: vec![requested.into()],
+        since: SystemTime::now(),
+        suffix: ".job".into(),
+    };
+    let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     fetch(&wanted, &stream[..], &mut report).map_err(|error| error.to_string())?;
     Ok(lines.lock().unwrap().clone())
 }
 
 #[test]
-fn results_are_written_through_no_link_and_into_no_repository() {
+fn results_are_never_written_through_symlinks_or_into_git() {
     let pair = Pair::new();
     let outside = format!("-> {}", pair.path("outside").display());
     symlink(pair.path("outside"), pair.path("here/mine")).unwrap();
-    for (comes, says) in [
+    for (incoming, expected) in [
         (&[("out/x", &outside[..])][..], "out/x: is a link to /"),
         (&[("out/y", "-> ../../outside")], "out/y: is a link to ../../outside, outside the project"),
         (&[("out/z", "-> up/../..")], "out/z: is a link to up/../.., outside the project"),
         (&[("out/g", "-> ../.git/hooks")], "out/g: is a link to ../.git/hooks, outside the project"),
-        (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or a link here"),
-        (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or a link here"),
+        (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or symlink locally"),
+        (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or symlink locally"),
         (&[(".git/config", "x")], ".git/config: nothing is fetched into .git"),
         (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: nothing is fetched into .git"),
     ] {
-        let lines = fetched(&pair, "", comes).unwrap();
-        assert!(lines.len() == 1 && lines[0].starts_with(says), "{comes:?}: {lines:?}");
+        let lines = fetched(&pair, "", incoming).unwrap();
+        assert!(lines.len() == 1 && lines[0].starts_with(expected), "{incoming:?}: {lines:?}");
     }
     assert_eq!(fs::read_dir(pair.path("outside")).unwrap().count(), 0);
     assert_eq!(pair.seen("here"), [&b"mine"[..], b"out/up"]);
@@ -237,7 +243,7 @@ fn results_that_were_not_asked_for_are_refused() {
     let pair = Pair::new();
     for path in ["Makefile", "outer/x", "out/../Makefile", "../outside/x", "/x", "out//x"] {
         let refused = fetched(&pair, "out", &[(path, "x")]).unwrap_err();
-        assert!(refused.starts_with("the exchange of files is broken"), "{path}: {refused}");
+        assert!(refused.starts_with("protocol error in the file transfer"), "{path}: {refused}");
     }
     assert_eq!(fetched(&pair, "out", &[("out/app", "x")]), Ok(Vec::new()));
     assert_eq!(pair.seen("here"), [b"out/app"]);
@@ -253,10 +259,10 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
         let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();
         fs::write(pair.path(&format!("there/{number:03}")), content).unwrap();
     }
-    let place = Place { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
+    let place = ProjectLocation { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
     let lines = Arc::new(Mutex::new(Vec::new()));
-    let said = Arc::clone(&lines);
-    let mut report = Report::new(move |line| said.lock().unwrap().push(line));
+    let collected = Arc::clone(&lines);
+    let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     let mut stream = Vec::new();
     send_results(&place, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
 
