@@ -1,4 +1,4 @@
-//! Says what the agent was built from, so that it knows a supervisor of the same build.
+//! Build script that hashes the agent's sources, so that the agent can recognize a supervisor from the same build.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;

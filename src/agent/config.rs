@@ -1,12 +1,11 @@
-//! The agent's configuration: one TOML file, then `REMUDA_AGENT__KEY` from the environment, then flags.
+//! The agent's configuration, read from a TOML file, then `REMUDA_AGENT__KEY` environment variables, then flags.
 //!
-//! Every key stands once in [`SCHEMA`] with its form, default and meaning; `remuda_daemon::settings` reads the sources
-//! against it and reports everything wrong at once. What no single key's form can say stands in the rules here.
+//! [`SCHEMA`] defines every key with its format, default and description. `remuda_daemon::settings` validates the
+//! sources against it and reports all errors at once. Rules that involve several keys are checked in this module.
 //!
-//! Invariants
-//! * A port off loopback takes TLS only, unless `insecure` says that plain text is meant.
+//! # Invariants
 //!
-//! Never here: IO other than reading the file and the environment.
+//! * A port on a non-loopback address accepts only TLS, unless `insecure` is set.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,44 +21,44 @@ mod tests;
 
 pub use remuda_daemon::settings::{ConfigError, Sources};
 
-/// Bounds of the configuration.
+/// Limits on configuration values.
 pub mod limits {
-    /// Workers of one agent: what one session may carry.
+    /// The maximum number of workers per agent, all of which must fit in one session.
     pub const WORKERS_MAX: usize = 1_000;
-    /// Labels of a worker, as the cluster takes them.
+    /// The maximum number of labels that the cluster accepts for a worker.
     pub const LABELS_MAX: usize = 64;
-    /// Runs at work at once: more would only fight for the disk.
+    /// The maximum number of concurrent cleaning runs. More would only compete for the disk.
     pub const PARALLEL_CLEANS_MAX: u64 = 256;
-    /// Endpoints: a cluster has at most nine replicas.
+    /// The maximum number of endpoints. A cluster has at most nine replicas.
     pub const ENDPOINTS_MAX: usize = 9;
-    /// Bytes of a worker's or a pool's id.
+    /// The maximum length of a worker or pool ID, in bytes.
     pub const ID_MAX: usize = 63;
-    /// The least that is kept of a job's output: less would not hold one screen of a failing build.
+    /// The minimum of `job_output_bytes`. A smaller value would hold too little of a failing build's output.
     pub const JOB_OUTPUT_MIN: u64 = 64 << 10;
-    /// The most: a larger number is a slip of the pen.
+    /// The maximum of `job_output_bytes`. A larger value is almost certainly a typo.
     pub const JOB_OUTPUT_MAX: u64 = 1 << 40;
-    /// The first number that a host's own users never have.
+    /// The minimum of `uids_from`. Lower user IDs may belong to the host's own users.
     pub const UIDS_FROM_MIN: u64 = 65_536;
-    /// Processes and threads of a job at least: fewer would not start a build.
+    /// The minimum of `job_processes`. With fewer processes and threads, a build could not start.
     pub const JOB_PROCESSES_MIN: u64 = 64;
-    /// And at most: Linux has no more.
+    /// The maximum of `job_processes`, which is the number of process IDs that Linux supports.
     pub const JOB_PROCESSES_MAX: u64 = 1 << 22;
-    /// Memory of a job at least: with less the unit was left out.
+    /// The minimum of `job_memory_bytes`. A smaller value was probably meant in another unit.
     pub const JOB_MEMORY_MIN: u64 = 16 << 20;
-    /// And at most: no host has more.
+    /// The maximum of `job_memory_bytes`, which exceeds the memory of any real host.
     pub const JOB_MEMORY_MAX: u64 = 1 << 50;
-    /// Further groups of a job.
+    /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
-    /// Seconds that jobs may have to finish: as long as a lease may last by default.
+    /// The maximum of `finish_seconds`, which equals the default maximum duration of a lease.
     pub const FINISH_MAX: u64 = 24 * 3_600;
-    /// Seconds for which output is kept: as long as the cluster knows of the job.
+    /// The maximum of `keep_output_seconds`, which equals the time for which the cluster remembers a job.
     pub const KEEP_OUTPUT_MAX: u64 = 24 * 3_600;
-    /// 65,536 numbers must fit below 2^31, past which tools that count with a sign go wrong.
+    /// The maximum of `uids_from`. All 65,536 IDs must stay below 2^31, because some tools treat user IDs as signed.
     pub const UIDS_FROM_MAX: u64 = (1 << 31) - (1 << 16);
 }
 
 const ENDPOINTS: Form = Form::List {
-    // Quotes are part of a variable where `docker run --env-file` sets it.
+    // `docker run --env-file` keeps quotes in a variable's value, so treat them as separators.
     between: &[',', '"', '\''],
     check: |list| match list.iter().find(|text| !is_endpoint(&as_url(text))) {
         Some(wrong) => Err(with_bracket_hint(
@@ -100,106 +99,112 @@ const GROUPS: Form = Form::List {
 const UIDS: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
 remuda_daemon::settings! {
-    /// All settings.
+    /// The schema of all agent settings.
     pub const SCHEMA = "REMUDA_AGENT__";
 
-    /// All settings of one agent.
+    /// The settings of an agent.
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
     pub struct AgentConfig in "" {
         /// Client endpoints of the replicas, each as `[http[s]://]host:port`.
         #[serde(default)]
         endpoints: Vec<String> = ENDPOINTS, Unset::Refused;
-        /// Certificates of the CAs that sign replicas, as PEM. The agent then speaks TLS with them, and reads the file
-        /// again when it changes. Unset: plain text.
+        /// PEM file with the certificates of the CAs that sign the replicas' certificates. If set, the agent connects
+        /// with TLS and reloads the file when it changes. If unset, it connects in plain text.
         #[serde(skip_serializing_if = "Option::is_none")]
         ca: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// File with the access token of an account with role `join`, by which the agent joins a cluster that requires
-        /// accounts. It is read when the cluster does not know the agent.
+        /// File containing the access token of an account with the `join` role. The agent uses it to join a cluster
+        /// that requires accounts, and reads it whenever the cluster does not recognize the agent.
         #[serde(skip_serializing_if = "Option::is_none")]
         join_file: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// Folder for the agent's records and its workers' files. No other agent may use it.
+        /// Directory for the agent's state and its workers' files. It must not be shared with another agent.
         #[serde(default)]
         state_dir: PathBuf = Form::Path, Unset::Refused;
-        /// Address on which clients start jobs on this agent's workers and read their output (gRPC). Port 0 takes a
-        /// free one.
+        /// Address of the gRPC service through which clients start jobs on this agent's workers and read their output.
+        /// Port 0 picks a free port.
         listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
-        /// The `[http[s]://]host:port` at which clients reach `listen`. `https` turns on TLS there also on loopback.
-        /// Unset: the address in `listen`.
+        /// The `[http[s]://]host:port` at which clients can reach `listen`. `https` enables TLS even on a loopback
+        /// address. Defaults to the address in `listen`.
         #[serde(skip_serializing_if = "Option::is_none")]
         advertise: Option<String> = URL, Unset::Allowed;
-        /// Address of /metrics, /livez and /readyz. Unset: they are not served.
+        /// Address on which to serve /metrics, /livez and /readyz. If unset, they are not served.
         #[serde(skip_serializing_if = "Option::is_none")]
         admin: Option<SocketAddr> = Form::Address, Unset::Allowed;
-        /// Has `listen` and `admin` take plain text on any address. Otherwise they take TLS on those other than
-        /// loopback, with a certificate that the agent makes for itself.
+        /// Accept plain text on `listen` and `admin` at any address. By default, non-loopback addresses require TLS and
+        /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
-        /// Cleaning runs that may work at the same time. Further ones wait their turn.
+        /// Maximum number of cleaning runs in progress at the same time. Additional runs are queued.
         max_parallel_cleans: u32 = CLEANS, Unset::Default("4");
-        /// Bytes kept of each output stream of a job. Beyond that the job waits for its reader; without one the oldest
-        /// is dropped.
+        /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
+        /// catch up. If there is no reader, the oldest output is dropped.
         job_output_bytes: u64 = OUTPUT, Unset::Default("67108864");
-        /// How long commands and output of ended jobs are kept for `remuda logs`; 0 keeps none. Together they take at
-        /// most 16 times `job_output_bytes`, including the results of detached jobs.
+        /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
+        /// including the results of detached jobs, is limited to 16 times `job_output_bytes`.
         keep_output_seconds: u64 = KEPT, Unset::Default("86400");
-        /// `auto` runs each job in a cgroup of its own where the host allows it, `off` never does.
+        /// Whether to use cgroups. `auto` runs each job in its own cgroup if the host allows it, and `off` disables
+        /// cgroups.
         cgroup: CgroupMode = CGROUP, Unset::Default("auto");
-        /// How jobs are kept apart from the host: `own-uid` gives each worker's jobs a user of their own, `namespaces`
-        /// each job its own view of processes and files, `strongest` both where the host allows it, `off` neither.
+        /// How jobs are isolated from the host. `own-uid` gives each worker a dedicated user, `namespaces` gives each
+        /// job a private view of processes and files, `strongest` uses both if the host allows it, and `off` uses
+        /// neither.
         containment: ContainmentMode = CONTAINMENT, Unset::Default("strongest");
-        /// First of the 65,536 user ids from which jobs get their users. Unset: the agent picks a range that the host
-        /// does not use.
+        /// First of the 65,536 user IDs that are assigned to jobs. If unset, the agent picks a range that the host does
+        /// not use.
         #[serde(skip_serializing_if = "Option::is_none")]
         uids_from: Option<u32> = UIDS, Unset::Allowed;
-        /// Groups of the host that jobs with a user of their own are in, by name or number, such as `kvm`, `render` and
-        /// `dialout` for devices.
+        /// Supplementary groups, by name or number, for jobs that run as a dedicated user. For example, `kvm`, `render`
+        /// and `dialout` give access to devices.
         #[serde(default)]
         groups: Vec<String> = GROUPS, Unset::Allowed;
-        /// Processes and threads that one worker's jobs may have together, where they have a user of their own. Unset:
-        /// 256 for each core, and at least 4096.
+        /// Maximum total number of processes and threads for one worker's jobs, if they run as a dedicated user.
+        /// Defaults to 256 per core, and at least 4096.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_processes: Option<u64> = PROCESSES, Unset::Allowed;
-        /// Bytes of memory that one worker's job may have, swap included. Above that the kernel kills its largest
-        /// process, and no other job's. Unset: the host's.
+        /// Memory limit for one worker's job in bytes, including swap. If the job exceeds it, the kernel kills the
+        /// job's largest process and other jobs are unaffected. If unset, a job can use all of the host's memory.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_memory_bytes: Option<u64> = MEMORY, Unset::Allowed;
-        /// Variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". What the caller of a job sets wins over
-        /// them.
+        /// Environment variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". Variables set by the client
+        /// that starts a job take precedence.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
-        /// Ends all jobs and stops the agent when its standard input closes, for parents that hold it open.
+        /// End all jobs and stop the agent when its standard input closes. This ties the agent to a parent process that
+        /// holds it open.
         exit_with_parent: bool = Form::Flag, Unset::Default("false");
-        /// Ends all jobs when the agent stops. Otherwise they go on, and the next agent takes them over.
+        /// End all jobs when the agent stops. By default, jobs keep running and the restarted agent takes them over.
         drain: bool = Form::Flag, Unset::Default("false");
-        /// What becomes of the workers when the agent stops: with `leave` they wait for the next agent, with `finish`
-        /// they get no new jobs, finish those that they have, and are retired.
+        /// The action to take on the workers when the agent stops. With `leave`, they wait for the agent to restart.
+        /// With `finish`, they accept no new jobs, finish their current jobs and are retired.
         on_stop: OnStop = ON_STOP, Unset::Default("leave");
-        /// Seconds that jobs have to finish with `on_stop = "finish"`. Then their leases are ended.
+        /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
         finish_seconds: u64 = FINISH, Unset::Default("3600");
-        /// Program that supervises jobs. Unset: `remuda-supervisor` beside this executable, or else this executable.
+        /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
+        /// to this executable if that is missing.
         #[serde(skip_serializing_if = "Option::is_none")]
         supervisor: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// Workers of this host, one table each. There must be at least one.
+        /// The workers on this host, one table each. At least one is required.
         #[serde(default)]
         workers: Vec<WorkerConfig> = Form::Tables, Unset::Allowed;
     }
 
-    /// One worker of this host.
+    /// The settings of one worker on this host.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
     pub struct WorkerConfig in "workers." {
-        /// Id of the worker's pool.
+        /// ID of the worker's pool.
         pool: String = ID, Unset::Refused;
         /// Name of the worker, unique among this agent's workers.
         name: String = ID, Unset::Refused;
-        /// Labels by which acquires select workers, such as gpu = "a100". host, os and arch are set by default.
+        /// Labels by which clients can select this worker, such as gpu = "a100". The labels host, os and arch are set
+        /// by default.
         #[serde(default)]
         labels: BTreeMap<String, String> = Form::Table, Unset::Allowed;
-        /// Information about this worker, such as a serial number. Acquires cannot select by it.
+        /// Descriptive information about this worker, such as a serial number. Annotations cannot be used to select
+        /// workers.
         #[serde(default)]
         annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
-        /// Further groups for this worker's jobs.
+        /// Additional supplementary groups for this worker's jobs.
         #[serde(default)]
         groups: Vec<String> = GROUPS, Unset::Allowed;
-        /// Variables for this worker's jobs. They win over those in `env`.
+        /// Environment variables for this worker's jobs. They take precedence over the agent's `env`.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
     }
@@ -209,30 +214,30 @@ remuda_daemon::settings! {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CgroupMode {
-    /// Where the host has a usable cgroup v2.
+    /// Use cgroups if the host has a usable cgroup v2 hierarchy.
     #[default]
     Auto,
-    /// Never: process trees only.
+    /// Never use cgroups, and track jobs by their process trees only.
     Off,
 }
 
-/// What jobs are kept in. What the host lacks of it is reported, and done without.
+/// How jobs are isolated. If the host does not support a mechanism, the agent reports that and runs without it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainmentMode {
-    /// A user of the worker's own, and namespaces of the job's own.
+    /// Use both a dedicated user per worker and separate namespaces per job.
     #[default]
     Strongest,
-    /// The user only: a job sees the host's /tmp and processes.
+    /// Use only a dedicated user. A job sees the host's /tmp and processes.
     OwnUid,
-    /// The namespaces only: a job has the agent's user and its rights.
+    /// Use only namespaces. A job runs as the agent's user, with its permissions.
     Namespaces,
-    /// Nothing but a session and a group.
+    /// Give a job only its own session and process group.
     Off,
 }
 
 impl ContainmentMode {
-    /// The capabilities that are taken as absent.
+    /// Returns the names of the host capabilities that this mode disables.
     pub fn without(self) -> &'static [&'static str] {
         match self {
             ContainmentMode::Strongest => &[],
@@ -243,18 +248,18 @@ impl ContainmentMode {
     }
 }
 
-/// What becomes of the workers when the agent stops.
+/// The action to take on the workers when the agent stops.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnStop {
-    /// They wait for the next agent.
+    /// The workers wait for the agent to restart.
     #[default]
     Leave,
-    /// They finish their jobs and are retired.
+    /// The workers finish their jobs and are retired.
     Finish,
 }
 
-/// The defaults, without what must be set: a start for those who make one in code.
+/// The default settings, with the required ones left empty. Useful for building a configuration in code.
 impl Default for AgentConfig {
     fn default() -> Self {
         SCHEMA.defaults().build().expect("the defaults fill all fields that have no default of their own")
@@ -262,10 +267,11 @@ impl Default for AgentConfig {
 }
 
 impl AgentConfig {
-    /// Reads the settings.
+    /// Loads and validates the settings.
     ///
     /// # Errors
-    /// Everything that is wrong, each with file and line, variable or flag, and key.
+    ///
+    /// Returns all problems found, each with its key and the file and line, variable or flag that set it.
     pub fn load(sources: &Sources) -> Result<AgentConfig, ConfigError> {
         let settings = SCHEMA.read(sources)?;
         let mut config: AgentConfig = settings.build()?;
@@ -274,9 +280,10 @@ impl AgentConfig {
         Ok(config)
     }
 
-    /// Gives each worker the labels `host`, `os` and `arch`, unless it has them, or has no room for more.
+    /// Adds the default labels `host`, `os` and `arch` to each worker, unless they are already set or the label limit
+    /// is reached.
     pub(crate) fn label_workers(&mut self, host: &str) {
-        // The whole name is too long for a label on some clouds.
+        // On some clouds the full host name is too long for a label, so fall back to its first component.
         let host =
             [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));
         let own = [("host", host), ("os", Some(std::env::consts::OS)), ("arch", Some(std::env::consts::ARCH))];
@@ -289,28 +296,29 @@ impl AgentConfig {
         }
     }
 
-    /// Whether a port at this address takes TLS only.
+    /// Returns `true` if a listener on this address must use TLS.
     pub(crate) fn protects(&self, address: SocketAddr) -> bool {
         !address.ip().is_loopback() && !self.insecure
     }
 
-    /// Whether the port for jobs does.
+    /// Returns `true` if the listener for job execution must use TLS.
     pub(crate) fn protects_jobs(&self) -> bool {
         self.protects(self.listen) || self.advertise.as_ref().is_some_and(|url| url.starts_with("https://"))
     }
 
-    /// The `host:port` at which lease holders reach the port for jobs, which listens at `bound`.
+    /// Returns the `host:port` at which lease holders can reach the execution service, which is listening on `bound`.
     pub(crate) fn execution_address(&self, bound: SocketAddr) -> String {
         let advertised = self.advertise.as_deref().map(|url| url.split_once("://").map_or(url, |(_, address)| address));
         advertised.map_or_else(|| bound.to_string(), |address| address.trim_end_matches('/').to_owned())
     }
 
-    /// Rules that concern more than one value, each with the key to blame.
+    /// Checks the rules that the schema cannot express. Returns each violation as the offending key and a reason.
     fn rules(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
         let mut refuse = |key: &str, reason: String| found.push((key.to_owned(), reason));
         for (key, address) in [("listen", Some(self.listen)), ("admin", self.admin)] {
-            // Its jobs' secrets would come from the replicas in plain text.
+            // Without a CA, the replicas would send the jobs' secrets in plain text, which would defeat TLS on this
+            // port.
             if let Some(address) = address.filter(|address| self.protects(*address) && self.ca.is_none()) {
                 refuse(key, format!("{address} is not a loopback address: set `ca`, or `insecure = true`"));
             }
@@ -353,7 +361,7 @@ impl AgentConfig {
     }
 }
 
-/// What is wrong with variables for jobs.
+/// Validates environment variables for jobs. Returns the first problem, or `None` if they are all valid.
 fn wrong_variable(env: &BTreeMap<String, String>) -> Option<String> {
     env.iter().find_map(|(name, value)| match name {
         name if is_reserved_variable(name) => Some(format!("cannot set {name}: the agent does")),
@@ -364,21 +372,22 @@ fn wrong_variable(env: &BTreeMap<String, String>) -> Option<String> {
     })
 }
 
-/// Variables that say to `remuda` where the cluster is and what to print. Jobs use the cluster, too, such as one that runs others.
+/// Environment variables that configure the `remuda` CLI. They are not reserved, because jobs may use the CLI
+/// themselves.
 const OF_COMMANDS: [&str; 5] =
     ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "REMUDA_OUTPUT", "REMUDA_LOG", "REMUDA_LOG_FORMAT"];
 
-/// Whether the agent alone sets this variable of a job.
+/// Returns `true` if only the agent may set this environment variable for a job.
 pub fn is_reserved_variable(name: &str) -> bool {
     name == "TMPDIR" || (name.starts_with("REMUDA_") && !OF_COMMANDS.contains(&name))
 }
 
-/// Whether a letter can be in a group's name.
+/// Returns `true` if the character is allowed in a group name.
 fn in_a_group(letter: char) -> bool {
     !(letter == ':' || letter.is_whitespace() || letter.is_control())
 }
 
-/// An endpoint as a URL; in the settings the scheme may be left out.
+/// Converts an endpoint to a URL, adding `http://` if it has no scheme.
 fn as_url(endpoint: &str) -> String {
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
 }
@@ -386,7 +395,7 @@ fn as_url(endpoint: &str) -> String {
 fn is_endpoint(text: &str) -> bool {
     let uri = text.parse::<http::Uri>();
     let speaks = |uri: &http::Uri| matches!(uri.scheme_str(), Some("http" | "https"));
-    // A fingerprint, as leases show it, is the agent's to say.
+    // Reject a `#fingerprint` suffix like the one shown in leases. Only the agent may add it.
     uri.is_ok_and(|uri| speaks(&uri) && uri.port_u16().is_some() && uri.path() == "/" && !text.contains('#'))
 }
 

@@ -1,16 +1,17 @@
-//! The agent as a whole: what is made at its start, and in which order it ends.
+//! Starts the agent's components and shuts them down in order.
 //!
 //! ```text
 //!   StateFolder (lock) ─> Host ─> Workers (a task for each) ─> Executions on `listen` ─> SessionManager
 //! ```
-//! An agent that stops leaves jobs running, because their supervisors and files outlive it: the next process finds them
-//! by the facts in the state folder. A cleaning run ends with the agent; the next session brings a new one. With `drain`, or
-//! when the parent that `exit_with_parent` speaks of has died, jobs are ended first; with `on_stop = "finish"` they may finish.
 //!
-//! Invariants
-//! * When [`run`] returns, nothing that it started goes on, other than jobs with their supervisors.
+//! By default, jobs keep running when the agent stops. Their supervisors and files outlive it, and the next agent
+//! process finds them through the state directory. A cleaning run ends with the agent, and the next session assigns a
+//! new one. Jobs are ended first if `drain` is set, or if `exit_with_parent` is set and the parent has died. With
+//! `on_stop = "finish"`, the agent waits for them to finish. The caller handles signals.
 //!
-//! Never here: signals (the caller's), decisions about workers.
+//! # Invariants
+//!
+//! * When [`run`] returns, nothing that it started is still running, except for jobs and their supervisors.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -54,28 +55,31 @@ mod oom_kills;
 #[cfg(test)]
 mod tests;
 
-/// Bounds of the port for jobs, and of the end.
+/// Limits for the execution service and for shutdown.
 mod limits {
     use std::time::Duration;
 
-    /// Connections that are still open after this long are dropped.
+    /// How long shutdown waits for open connections before it drops them.
     pub(super) const SERVING_ENDS: Duration = Duration::from_secs(2);
-    /// Grace between TERM and KILL for jobs whose lease says none.
+    /// The grace period between SIGTERM and SIGKILL for jobs whose lease does not specify one.
     pub(super) const STOP_GRACE: Duration = Duration::from_secs(5);
-    /// The deadline, after the grace period, for the results of a detached job that ends with the agent. Collecting uses half of it.
+    /// The time allowed, after the grace period, for a detached job that is ended at shutdown. Collecting its results
+    /// may use half of it.
     pub(super) const RESULTS_DEADLINE: Duration = Duration::from_secs(40);
-    /// Bytes of an HTTP/2 frame. Those of 16 KiB, which are usual, make more work than what is in them. A ping waits behind one,
-    /// and must be answered within 3 s on slow lines too.
+    /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
+    /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
     pub(super) const FRAME: u32 = 128 << 10;
-    /// Bytes that a call, and all calls of a connection, may have sent before they are read: several pieces of input.
+    /// The HTTP/2 flow control windows per call and per connection, in bytes. Each holds several chunks of input.
     pub(super) const CALL_WINDOW: u32 = 2 << 20;
     pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
 }
 
-/// Runs an agent until `shutdown`, or until the parent dies where the configuration says so.
+/// Runs an agent until `shutdown` is cancelled or, with `exit_with_parent`, until the parent process dies.
 ///
 /// # Errors
-/// The state folder is in use or damaged, the host cannot be used, or a listener cannot be bound.
+///
+/// Returns an error if the state directory is in use or damaged, the host cannot be used, or a listener cannot be
+/// bound.
 pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
     config.label_workers(&rustix::system::uname().nodename().to_string_lossy());
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
@@ -88,17 +92,17 @@ pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow
     agent.live(&shutdown, &orphaned, config.drain).await
 }
 
-/// What [`run`] has started.
+/// The components of a running agent.
 pub(crate) struct Agent {
     host: Arc<Host>,
     workers: Arc<Workers>,
     pub(crate) sessions: SessionManager,
-    /// Refuses new executions, while those under way go on.
+    /// Cancelled to reject new executions. Running executions continue.
     closing: CancellationToken,
-    /// Ends everything.
+    /// Cancelled to stop all of the agent's tasks.
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<()>,
-    /// How long jobs may finish at the end, where the agent leaves for good then.
+    /// How long jobs have to finish at shutdown with `on_stop = "finish"`, or `None` with `leave`.
     finishes: Option<Duration>,
 }
 
@@ -175,7 +179,7 @@ impl Agent {
         Ok(Agent { host, workers, sessions, closing, stop, serving, finishes })
     }
 
-    /// Lives until `shutdown` or until it is `orphaned`, then ends.
+    /// Runs the agent until `shutdown` or `orphaned` is cancelled, and then shuts it down.
     pub(crate) async fn live(
         mut self,
         shutdown: &CancellationToken,
@@ -204,13 +208,13 @@ impl Agent {
                 tracing::warn!(worker = roots.worker(), %error, "cannot end the root that was made ahead");
             }
         }
-        // What a job still runs in is not empty, and stays.
+        // This removes only empty cgroups, so those of running jobs remain.
         self.host.dissolve();
         tracing::info!("agent stopped");
         ended
     }
 
-    /// Waits for a reason to end, and ends jobs where it asks for that while the agent is still present.
+    /// Waits for a shutdown request, then finishes or ends jobs as configured while the session is still open.
     async fn until_ended(&self, shutdown: &CancellationToken, orphaned: &CancellationToken, drain: bool) {
         tokio::select! {
             () = shutdown.cancelled() => tracing::info!(drain, "stopping: a signal asked for it"),
@@ -228,9 +232,9 @@ impl Agent {
         }
     }
 
-    /// Ends every job on this host, those of earlier processes included.
+    /// Ends every job on this host, including those started by earlier agent processes.
     async fn end_jobs(&self) {
-        // What is being started is there afterwards, and nothing else begins (see `Executions::start`).
+        // Wait for starts that are in progress. No new ones can begin (see `Executions::start`).
         drop(join_all(self.workers.handles().map(|worker| worker.gate())).await);
         let mut ending = tokio::task::JoinSet::new();
         for handle in self.workers.handles() {
@@ -248,7 +252,7 @@ impl Agent {
                     continue;
                 }
             };
-            // A root that was made ahead ends with its lease, or without one at the agent's end.
+            // Skip roots that were prepared in advance and have no lease yet. They are discarded when the agent exits.
             let is_lease = |lease: &LeasePaths| crate::supervisor::is_prepared(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE));
@@ -264,7 +268,7 @@ impl Agent {
         ending.join_all().await;
     }
 
-    /// Ends and joins everything but jobs.
+    /// Stops all of the agent's tasks and waits for them. Jobs keep running.
     async fn end(&mut self) {
         self.closing.cancel();
         self.stop.cancel();
@@ -293,7 +297,8 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
         .with_context(|| format!("cannot prepare the workers' folders in {}", config.state_dir.display()))
 }
 
-/// The record of a configured worker. It stays in the pool it was registered in until its row there is retired.
+/// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
+/// there.
 fn record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match folder.worker(&worker.name)? {
@@ -310,19 +315,19 @@ fn record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerR
         }
         Some(_) | None => fresh,
     };
-    // Written before it is registered anywhere, so that no crash can forget where it was.
+    // Save the record before registering the worker, so that its pool is still known after a crash.
     folder.save_worker(&worker.name, &record)?;
     Ok(record)
 }
 
-/// Labels and annotations by full name.
+/// Returns each worker's configuration, keyed by its full resource name.
 fn described(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
     let full = |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
     both.map(|((_, record), worker)| (full(record, worker), worker.clone())).collect()
 }
 
-/// What is said of each worker in an open, as of the moment of the call.
+/// Returns a callback that describes the current state of each worker, for the request that opens a session.
 fn describe_workers(
     workers: Arc<Workers>,
     host: Arc<Host>,
@@ -339,7 +344,7 @@ fn describe_workers(
                 Ok(false) => v1::session_worker::Job::Alive,
                 Ok(true) => v1::session_worker::Job::Lost,
                 Err(error) => {
-                    // Not known to be lost: saying so would end a job that may run.
+                    // Report the job as alive, because reporting it as lost would end a job that may still be running.
                     tracing::error!(
                         worker = handle.name,
                         %error,
@@ -357,7 +362,8 @@ fn describe_workers(
     })
 }
 
-/// The agent's way to the replicas. Its key is its access token, and goes nowhere where others on the way could read it.
+/// Creates the agent's connection to the replicas. The agent's key serves as its access token, and is sent only if no
+/// endpoint could expose it to eavesdroppers.
 fn link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
     let builder = Client::builder(&config.endpoints).sticky();
     let builder = config.ca.iter().fold(builder, ClientBuilder::ca_file);
@@ -368,7 +374,8 @@ fn link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_c
     Ok(Link::over(builder.token(AccessToken::of_agent(&identity.id, identity.key)).build()?))
 }
 
-/// How a port takes connections: in TLS with the agent's own certificate, whose fingerprint comes with it, or in plain text.
+/// Returns the acceptor for a listener. If `secure` is set, it uses TLS with the agent's certificate, whose fingerprint
+/// is also returned.
 fn port(folder: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
     if !secure {
         return Ok((Door::default(), None));
@@ -377,7 +384,7 @@ fn port(folder: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Resul
     Ok((Door::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
-/// Serves executions, health and reflection until `stop`.
+/// Serves the execution, output, health and reflection services until `stop` is cancelled.
 fn serve(
     listener: TcpListener,
     door: Door,
@@ -407,7 +414,7 @@ fn serve(
         .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), stop.clone().cancelled_owned());
     tokio::spawn(async move {
         loop {
-            // Without a session executions still go on; what is not ready is taking on new ones.
+            // Without a session, running executions continue, but the agent is not ready to accept new ones.
             let status = if *live.borrow_and_update() {
                 tonic_health::ServingStatus::Serving
             } else {
@@ -430,7 +437,7 @@ fn serve(
     }))
 }
 
-/// The id of this machine; in containers without a machine id, their host name.
+/// Returns this machine's ID. Falls back to the host name, because containers often have no machine ID.
 fn machine_id() -> String {
     let written = ["/etc/machine-id", "/var/lib/dbus/machine-id"].iter();
     let written = written.filter_map(|path| std::fs::read_to_string(path).ok());

@@ -1,18 +1,20 @@
-//! Keeps the caches of workers within the pool's `cache_bytes`, and drops them where the disk is short.
+//! Keeps each worker's caches within the pool's `cache_bytes` limit, and evicts caches when disk space is low.
 //!
-//! No return waits for a cache to be measured: that is done beside the next job, and counts from then on. So a worker may be above its
-//! bound by what its last job has added.
+//! A return never waits for a cache to be measured. Caches are measured in the background while the next job runs, and
+//! the result applies from then on. A worker can therefore exceed its limit by the amount that its last job added.
 //!
 //! ```text
-//!   step files: keep ──> trim, by what was measured before
-//!   beside jobs:         measure ──> sync the disk ──> note that ──> trim ──> delete the trash
+//!   `files` step:  keep ──> trim, using earlier measurements
+//!   background:    measure ──> sync the disk ──> record the sizes ──> trim ──> delete the trash
 //! ```
 //!
-//! Invariants
-//! * What goes first is what was unused for longest; but a piece that is too large by itself does not push all others out.
-//! * A cache never fails a cleaning run: what cannot be kept is deleted with its lease.
+//! The unit of eviction is a [`Piece`] of a cache. `folders::caches` defines how caches are stored and moved.
 //!
-//! Never here: what a cache is, and how it moves; see `folders::caches`.
+//! # Invariants
+//!
+//! * The least recently used pieces are evicted first. A piece that exceeds the limit on its own is evicted without
+//!   displacing the others.
+//! * A cache never fails a cleaning run. A cache that cannot be kept is deleted with its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -38,15 +40,19 @@ use crate::os::{open, record};
 use crate::processes::{Control, StepError, Tally, log_and_continue};
 
 mod limits {
-    /// Folders within each other in a cache, each of which is open while it is measured. A piece with more counts as too large.
+    /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper piece is treated
+    /// as too large.
     pub(super) const DEPTH: usize = 128;
-    /// Tools' folders in `.cache` that are dropped one by one. With more it is one piece.
+    /// The maximum number of entries in `.cache` that are evicted individually. With more entries, the whole directory
+    /// is one piece.
     pub(super) const PIECES: usize = 256;
-    /// Caches of a worker, however small: each return reads a record of every one.
+    /// The maximum number of caches per worker, regardless of size. Every return reads one record per cache.
     pub(super) const CACHES: usize = 256;
 }
 
-/// Step `files`: takes the caches of the leases up to `run` back, before their folders go.
+/// Moves the caches of all leases up to `run` back into the worker's store and trims the store to `max_bytes`.
+///
+/// The `files` step calls this before it deletes the lease directories.
 pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
     let store = caches::store(&roots.folder());
     let mut kept = || -> io::Result<()> {
@@ -56,7 +62,7 @@ pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
                 .evidence
                 .note("cache-not-kept", "with this containment jobs could read the caches of others".to_owned());
         }
-        // What a broken worker has built is not to be trusted.
+        // Caches built on a worker that was declared broken cannot be trusted.
         if most == 0 || is_open || marker::declared(roots, run) != Declaration::Unspecified {
             return if store.exists() { caches::drop_all(roots) } else { Ok(()) };
         }
@@ -72,7 +78,7 @@ pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
     }
 }
 
-/// Discards pieces until the rest fits, as far as it was measured.
+/// Evicts the least recently used pieces until the measured size of the store is at most `max_bytes`.
 fn trim(store: &Path, most: u64) -> io::Result<()> {
     let mut kept: Vec<_> = caches::kept_in(store).into_iter().map(|cache| (caches::record_of(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
@@ -89,7 +95,7 @@ fn trim(store: &Path, most: u64) -> io::Result<()> {
             }
             tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "dropped: above the pool's cache_bytes");
             caches::discard(store, &cache.join(&piece.path))?;
-            // All that is older goes as well.
+            // Evict all older pieces too, unless this piece exceeds the limit on its own.
             room = if piece.bytes > most { room } else { 0 };
         }
         if is_spent || record.is_none() || number >= limits::CACHES {
@@ -99,7 +105,8 @@ fn trim(store: &Path, most: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Measures a cache unless that was done since its last lease, and sees that it is on the disk. A job may take it meanwhile.
+/// Measures a cache and syncs it to disk, unless it has been measured since its last lease. A job may take the cache
+/// concurrently.
 fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
     let folder = caches::open(CWD, cache)?;
     let place = PathBuf::from(open::proc_path(folder.as_fd()));
@@ -107,7 +114,7 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
     if caches::measured(&place).epoch == epoch {
         return Ok(());
     }
-    // All are opened first: the next job moves them.
+    // Open all subdirectories first, because the next job moves them.
     let parts = names(folder.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&folder, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
@@ -129,7 +136,8 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
     Ok(record::write(&place.join(MEASURED), &Measured { epoch, pieces })?)
 }
 
-/// Adds a file to a piece, or a folder with all that is in it. What has gone meanwhile counts for nothing.
+/// Adds the size and last use of a file or directory tree to `piece`. Entries that disappear during the scan are
+/// ignored.
 fn add(
     piece: &mut Piece,
     (above, name): (BorrowedFd<'_>, &std::ffi::CStr),
@@ -139,11 +147,11 @@ fn add(
     let Ok(found) = rustix::fs::statat(above, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
     let bytes = u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512);
     if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
-        // Cargo and pnpm give one file several names.
+        // Cargo and pnpm create hard links, so divide the size among the links.
         #[allow(clippy::useless_conversion, reason = "the number has 32 bits on some machines")]
         let names = u64::from(found.st_nlink).max(1);
         piece.bytes = piece.bytes.saturating_add(bytes / names);
-        // Not that of folders, which this very walk reads.
+        // Use only the timestamps of files, because this scan itself updates the access times of directories.
         piece.used = piece.used.max(found.st_atime).max(found.st_ctime);
         return Ok(());
     }
@@ -154,13 +162,13 @@ fn add(
             entries.iter().try_for_each(|name| add(piece, (folder.as_fd(), name), depth + 1, control))?;
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
-        // What cannot be measured could hide anything.
+        // A directory that cannot be measured could be any size, so treat it as too large.
         Ok(_) | Err(_) => piece.bytes = u64::MAX,
     }
     Ok(())
 }
 
-/// The stores of all workers that have a folder on this host.
+/// Returns the cache stores of all workers that have a directory on this host.
 fn stores(host: &Host) -> Vec<PathBuf> {
     let workers = std::fs::read_dir(host.state().join("workers")).into_iter().flatten().flatten();
     workers.map(|worker| caches::store(&worker.path())).filter(|store| store.exists()).collect()
@@ -170,7 +178,7 @@ fn empty_trash(store: &Path, mut walker: Walker<'_>) -> Result<(), StepError> {
     caches::open(CWD, store.join(TRASH)).map_or(Ok(()), |trash| walker.empty(trash))
 }
 
-/// Deletes caches of any worker from a disk that is short until it is not, those that were unused for longest first.
+/// Evicts the caches of all workers, least recently used first, until `is_disk_low` returns `false`.
 pub(super) fn make_room(
     host: &Host,
     control: &Control,
@@ -193,7 +201,7 @@ pub(super) fn make_room(
     Ok(())
 }
 
-/// The work beside jobs: which workers' caches are to be looked after, each with its bound.
+/// A background task that measures and trims the caches of workers while jobs run.
 #[derive(Debug, Default)]
 pub(crate) struct Tending {
     bounds: Mutex<BTreeMap<PathBuf, u64>>,
@@ -201,7 +209,7 @@ pub(crate) struct Tending {
 }
 
 impl Tending {
-    /// Has a worker's caches measured and trimmed to so many bytes, if it has any.
+    /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
     pub(crate) fn ask(&self, roots: &Roots, most: u64) {
         let store = caches::store(&roots.folder());
         if store.exists() {
@@ -210,7 +218,7 @@ impl Tending {
         }
     }
 
-    /// Does what it is asked, until `stop`.
+    /// Processes trim requests until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
         while stop.run_until_cancelled(self.asked.notified()).await.is_some() {
             let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
@@ -229,7 +237,8 @@ impl Tending {
 }
 
 fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
-    // A worker that has left the settings is never cleaned again. All others are known by the time that one is cleaned.
+    // A worker that was removed from the configuration is never cleaned again, so delete its caches here. All
+    // configured workers are known by the time the first one is cleaned.
     match host.others("") {
         Ok(workers) => {
             let served: BTreeSet<_> = workers.iter().map(|roots| caches::store(&roots.folder())).collect();

@@ -1,22 +1,22 @@
-//! The folders of leases that are over: moved aside, and observed out of reach or gone.
+//! Removes the directories of ended leases, and verifies that they are gone or inaccessible to jobs.
 //!
-//! A rename takes a folder away at once: a process that still knows its name finds nothing. What is aside is
-//! then walked, together with what earlier, interrupted runs left there. Beside the leases' folders, anything in the
-//! worker's folder that the agent did not put there goes the same way.
+//! Each directory is first renamed into `aside`. The rename is atomic, so a process that still knows the old path finds
+//! nothing there. The contents of `aside`, including leftovers of interrupted runs, are then deleted by `walk`.
+//! Anything else in the worker's directory that the agent did not create is removed in the same way.
 //!
-//! No job waits for large trees: what is out of every job's reach by then (see `folders::aside`) is deleted beside the next one
-//! (see `later`). Where jobs have the agent's user nothing is, and all of it is deleted here.
+//! The next job does not wait for large trees to be deleted. Directories that no job can access (see `folders::aside`)
+//! are deleted in the background by `later`. If jobs run as the agent's user, no directory is inaccessible to them, so
+//! everything is deleted here.
 //!
 //! ```text
 //! workers/<w>/{leases/<epoch>, tmp/<epoch>, <anything else>} ──rename──> aside/<run>-<n> ──walk──> gone
 //!                                                                                           └─ too many ──> closed, for `later`
 //! ```
 //!
-//! Invariants
-//! * A lease newer than the run keeps its folders.
-//! * "Gone" and "out of reach" are said after the folders were listed anew.
+//! # Invariants
 //!
-//! Never here: how a tree is removed; see `walk`.
+//! * The directories of a lease that is newer than the cleaning run are not touched.
+//! * A directory is reported as gone or inaccessible only after its parent has been listed again.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
@@ -41,25 +41,27 @@ use crate::residue::baseline;
 mod limits {
     use std::time::Duration;
 
-    /// What a return waits for the deletion of files: most jobs leave fewer than can be deleted in this time.
+    /// How long a return waits for files to be deleted. The files of most jobs can be deleted within this time.
     pub(super) const AT_ONCE: Duration = Duration::from_millis(100);
 }
 
-/// What the agent itself puts into a worker's folder.
+/// The entries that the agent itself creates in a worker's directory.
 const KNOWN: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
 
-/// How long a return waits for the deletion of what is out of every job's reach, unless the disk is low.
+/// How long a return waits for the deletion of files that no job can access. If disk space is low, it always waits for
+/// all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// As long as there is time: the disk is about to be measured.
+    /// Wait until the step times out, because disk usage is about to be measured.
     ForAll,
-    /// As long as most jobs' files take.
+    /// Wait long enough to delete the files of a typical job.
     Briefly,
-    /// Not at all: a fresh root has some dozens of files of its own, and mostly a package's thousands.
+    /// Do not wait. Used for fresh roots, which contain dozens of files and usually thousands more from installed
+    /// packages.
     ForNone,
 }
 
-/// Removes the lease folders up to `run`, and what else is in the worker's folder.
+/// Removes the directories of all leases up to `run`, and any unexpected entries in the worker's directory.
 pub(crate) fn remove_leases(
     roots: &Roots,
     run: u64,
@@ -78,7 +80,7 @@ pub(crate) fn remove_leases(
     removal.finish(Some("leases"), &strangers, tally)
 }
 
-/// Removes the TMPDIRs up to `run`, and empties the pool's further folders.
+/// Removes the temporary directories of all leases up to `run`, and empties the pool's extra directories.
 pub(crate) fn remove_temporaries(
     roots: &Roots,
     run: u64,
@@ -98,7 +100,8 @@ pub(crate) fn remove_temporaries(
     Ok(())
 }
 
-/// Empties a folder where it is, but for the operator's mounts in it, makes it what it was, and looks at it anew.
+/// Empties a directory in place, restores its original attributes and counts the entries that remain. The operator's
+/// mounts are kept.
 fn empty(
     roots: &Roots,
     folder: &Path,
@@ -112,7 +115,7 @@ fn empty(
     let over: Vec<_> =
         mounts::beyond(mounted.clone(), given).into_iter().filter(|mount| mount.point == folder).collect();
     if !over.is_empty() {
-        // What would be emptied is not the worker's.
+        // Something is mounted over the directory, so its visible contents do not belong to the worker.
         tally.left += over.len() as u64;
         tally.evidence.note("mount-over", mounts::shown(folder));
         return Ok(());
@@ -133,7 +136,7 @@ fn empty(
     let left_inside = walker.left;
     take_over(walker, tally);
     walked?;
-    // What is only possible to an empty one.
+    // Some attributes can be restored only when the directory is empty.
     restore(tally)?;
     if let Some(top) = look()? {
         let leads =
@@ -153,7 +156,7 @@ fn take_over(walker: Walker<'_>, tally: &mut Tally) {
     tally.removed += walker.removed;
 }
 
-/// One removal from a worker's folder, by descriptors.
+/// The state of one removal from a worker's directory. All access goes through file descriptors.
 struct Removal<'a> {
     roots: &'a Roots,
     worker: OwnedFd,
@@ -174,7 +177,7 @@ impl<'a> Removal<'a> {
         Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
     }
 
-    /// Moves what is due in `leases` or `tmp` aside.
+    /// Moves the entries of `leases` or `tmp` that this run must remove into `aside`.
     fn set_aside_part(&mut self, name: &str, tally: &mut Tally) -> Result<(), StepError> {
         let folder = part(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
@@ -208,13 +211,13 @@ impl<'a> Removal<'a> {
             let there = format!("{}-{}", self.run, self.moved);
             match rustix::fs::renameat_with(folder, name, &self.aside, &there, RenameFlags::NOREPLACE) {
                 Ok(()) | Err(Errno::NOENT) => return Ok(()),
-                // An interrupted run's; the next number may be free.
+                // An interrupted run has used this name. Try the next number.
                 Err(Errno::EXIST) => {}
                 Err(Errno::PERM | Errno::ACCESS) if !helped => {
                     helped = true;
                     let mut walker = Walker::new(self.control, self.openat2);
                     walker.help(folder, name);
-                    // A folder changes its `..` when it moves, so its own mode matters too.
+                    // Moving a directory updates its `..` entry, so the directory itself must be writable too.
                     walker.help_inside(folder, name);
                     tally.evidence.merge(walker.evidence);
                 }
@@ -223,7 +226,10 @@ impl<'a> Removal<'a> {
         }
     }
 
-    /// Walks what is aside, and observes that nothing of what was due is left, but for what is closed and was too much.
+    /// Deletes the contents of `aside` and counts the entries that should be gone but remain.
+    ///
+    /// Directories that no job can access are left for background deletion if time runs out, and are not counted as
+    /// leftovers.
     fn finish(
         &mut self,
         name: Option<&str>,
@@ -263,13 +269,15 @@ impl<'a> Removal<'a> {
     }
 }
 
-/// Whether an entry of `leases` or `tmp` is of a lease up to `run`, or of none.
+/// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to a lease up to `run` or to no
+/// lease.
 fn is_due(name: &CStr, run: u64) -> bool {
     let epoch = name.to_str().ok().and_then(|name| name.parse::<u64>().ok());
     epoch.is_none_or(|epoch| epoch <= run)
 }
 
-/// A folder of the agent's own in the worker's folder; whatever else has its name is replaced by an empty one.
+/// Opens one of the agent's subdirectories in the worker's directory. Creates it if it is missing, replacing any other
+/// file of that name.
 fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) -> Result<OwnedFd, StepError> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     for _ in 0..3 {
@@ -293,7 +301,7 @@ fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) ->
     Err(io::Error::other(format!("cannot keep {name} a folder: something replaces it again and again")).into())
 }
 
-/// The names in a folder, read from a descriptor of its own; only for folders that hold few.
+/// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.
 pub(super) fn names(folder: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut found = Vec::new();
     for entry in rustix::fs::Dir::read_from(folder)? {

@@ -1,13 +1,13 @@
-//! System V objects and message queues: removed by their owner, and looked for again.
+//! Removes a worker's System V IPC objects and POSIX message queues, and verifies that they are gone.
 //!
-//! There is no safe call for removing a System V object from here; the host's own program for that is run. Where jobs have
-//! the agent's user nothing distinguishes a job's object from a service's, so none is removed: those that were not there
-//! when the worker was last clean are left, and named.
+//! There is no safe API for removing a System V object, so the agent runs the host's `ipcrm`. If jobs run as the
+//! agent's user, their objects cannot be told apart from those of other services. In that case nothing is removed, and
+//! objects that did not exist when the worker was last clean are reported as leftovers. POSIX shared memory consists of
+//! files, which `owned` removes.
 //!
-//! Invariants
-//! * Only what belongs to the worker's own user is removed.
+//! # Invariants
 //!
-//! Never here: shared memory by name, which is files; see `owned`.
+//! * Only objects that belong to the worker's own user are removed.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,8 @@ use crate::processes::{Control, StepError, Tally};
 use crate::residue::ipc_objects;
 use crate::residue::ipc_objects::Queues;
 
-/// Removes what this user has, as far as its jobs have reached, and observes that nothing of it is left.
+/// Removes the IPC objects and message queues of `uid` from the places that its jobs could reach, and counts those that
+/// remain.
 pub(super) fn remove(uid: u32, reach: Reach, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     if reach != Reach::Nothing {
         remove_objects(uid, control, tally)?;
@@ -28,7 +29,8 @@ pub(super) fn remove(uid: u32, reach: Reach, control: &Control, tally: &mut Tall
         .iter()
         .any(|mount| mount.kind == b"mqueue" && mount.point != Path::new(ipc_objects::QUEUES))
     {
-        // A job has queues of its own there. Where the host shows its queues elsewhere too, the job may make some.
+        // A job has its own queues at the standard mount point. It can create queues on the host only if they are also
+        // mounted elsewhere.
         tally.evidence.note("nothing-to-look-for", ENDED);
         return Ok(());
     }
@@ -46,10 +48,10 @@ pub(super) fn remove(uid: u32, reach: Reach, control: &Control, tally: &mut Tall
     Ok(())
 }
 
-/// Why there is nothing to look for after jobs in namespaces of their own.
+/// The evidence text that explains why a step is unnecessary after a job that ran in its own namespaces.
 pub(super) const ENDED: &str = "it ended with the job's namespaces";
 
-/// Removes the user's System V objects in the agent's IPC namespace, and looks again.
+/// Removes the user's System V objects from the agent's IPC namespace, and counts those that remain.
 pub(super) fn remove_objects(uid: u32, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     for kind in ipc_objects::KINDS {
         let of_user = || {
@@ -63,7 +65,7 @@ pub(super) fn remove_objects(uid: u32, control: &Control, tally: &mut Tally) -> 
                 let mut command = Command::new(&remover);
                 command.args([option(kind), &object.id]).env_clear();
                 command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-                // What it did is seen in the list.
+                // Ignore the exit status, because the objects are listed again afterwards.
                 let _ = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?.wait()?;
             }
         }
@@ -80,7 +82,7 @@ fn count(word: &str, found: usize, left: usize, tally: &mut Tally) {
     tally.evidence.count(&format!("{word}-left"), left as u64);
 }
 
-/// The remover's option for a kind.
+/// Returns the `ipcrm` option that removes an object of this kind.
 fn option(kind: &str) -> &'static str {
     match kind {
         "shm" => "-m",

@@ -1,11 +1,11 @@
-//! Deletes what cleaning has set aside and closed, and kept output beyond its bounds, beside later jobs.
+//! Deletes set-aside directories and expired job output in the background, while later jobs run.
 //!
-//! The folders are found by their names, whichever agent process has set them aside, so that nothing is to be remembered.
+//! A set-aside directory is "closed" once no job can access it (see `folders::aside`). Closed directories are
+//! recognized on disk, so a restarted agent needs no other state to continue deleting them.
 //!
-//! Invariants
-//! * What could not be deleted is left to the worker's next cleaning run, which says so.
+//! # Invariants
 //!
-//! Never here: what is out of every job's reach; see `folders::aside`.
+//! * Anything that cannot be deleted is left to the worker's next cleaning run, which reports it.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -27,20 +27,21 @@ use crate::os::open;
 use crate::processes::{Control, StepError, log_and_continue};
 use crate::roots;
 
-/// How long btrfs may take to count what was deleted as free.
+/// How long to wait for btrfs to report deleted files as free space.
 const FREEING: Duration = Duration::from_secs(2);
 
-/// How often it is looked whether kept output is too old, while no job ends.
+/// How often archived job output is checked for expiry while no job ends.
 const AGEING: Duration = Duration::from_secs(60);
 
-/// Deletes whenever it is asked to, and at once what is there already, until `stop`.
+/// Deletes set-aside directories and expired job output at startup, periodically and whenever `wakeup` is notified,
+/// until `stop` is cancelled.
 pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
         let deleted = tokio::task::spawn_blocking(move || {
             host.archive().trim(|| Ok(DiskSpace::Enough))?;
             delete(&host, &control, Walker::resting)?;
-            // Only now has the last root let go of its template.
+            // A template becomes unused only after the last root that was based on it has been deleted.
             if roots::discard_unused(&host)? { delete(&host, &control, Walker::resting) } else { Ok(()) }
         });
         let deleted = deleted.await;
@@ -59,7 +60,7 @@ pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop
     }
 }
 
-/// What a pool asks to be free on a worker's disk.
+/// The minimum free space and free inodes that a pool requires on a worker's disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FreeDisk {
     bytes: u64,
@@ -76,7 +77,7 @@ impl FreeDisk {
         }
     }
 
-    /// Whether less than so many times that is free.
+    /// Returns `true` if the directory's file system has less than `factor` times the required free space or inodes.
     fn lacks(self, times: u64, folder: impl AsFd) -> bool {
         self.lacks_after_freeing((0, 0), times, folder)
     }
@@ -95,16 +96,17 @@ impl FreeDisk {
     }
 }
 
-/// Deletes while the disk is low, so that a worker is not measured with what is nobody's, nor taken out of use for its caches. That
-/// may take as long as `control` says.
+/// Frees disk space if it is low, by deleting set-aside files, then caches, then archived job output.
+///
+/// This keeps a worker from failing its disk check because of data that can be deleted. Stops when `control` times out.
 pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Result<(), StepError> {
     let Some(state) = open::open_folder(host.state(), host.capabilities().openat2)? else { return Ok(()) };
-    // Twice: the next job needs room, too.
+    // Require twice the minimum, because the next job needs space too.
     let is_short = || least.lacks(2, &state);
     if !is_low(&state) && !is_short() {
         return Ok(());
     }
-    // Some file systems count what was deleted as free only after a sync.
+    // Some file systems report deleted files as free space only after a sync.
     let stays_short = || {
         if is_short() || is_low(&state) {
             rustix::fs::syncfs(&state)?;
@@ -115,7 +117,7 @@ pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Resu
         if !stays_short()? {
             return Ok(DiskSpace::Enough);
         }
-        // Unread results cannot be made again, so they are given up only if that keeps the workers in service.
+        // Unread results cannot be recreated, so they are deleted only if that keeps the workers in service.
         let archive_is_the_cause =
             least.lacks(1, &state) && !least.lacks_after_freeing(host.archive().usage(), 1, &state);
         Ok(if archive_is_the_cause { DiskSpace::Critical } else { DiskSpace::Low })
@@ -135,7 +137,8 @@ pub(super) fn make_room(host: &Host, least: FreeDisk, control: &Control) -> Resu
     }
 }
 
-/// btrfs frees a file that was deleted while it was being written in a thread of its own, some syncs later.
+/// Waits for btrfs to release deleted space. If a file is deleted while it is being written, btrfs frees it
+/// asynchronously, several syncs later.
 fn wait_for_btrfs(folder: &impl AsFd, least: FreeDisk, control: &Control) -> Result<(), StepError> {
     let (is_btrfs, began) = (remuda_daemon::in_place::is_on_btrfs(folder)?, Instant::now());
     while is_btrfs && least.lacks(1, folder) && began.elapsed() < FREEING {
@@ -146,7 +149,8 @@ fn wait_for_btrfs(folder: &impl AsFd, least: FreeDisk, control: &Control) -> Res
     Ok(())
 }
 
-/// Deletes all that is closed, of every worker. An I/O error in one worker's directory is logged and does not stop the others.
+/// Deletes the closed directories of all workers. An I/O error in one worker's directory is logged and does not stop
+/// the others.
 pub(super) fn delete<'a>(
     host: &Host,
     control: &'a Control,
@@ -174,7 +178,7 @@ fn delete_in<'a>(
         let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         tracing::debug!(folder = %place.display(), ?name, removed, stays, "deleted what an ended job has left");
         if stays {
-            // Should that fail, it is tried again here.
+            // If this fails, the next background pass retries the deletion.
             let _ = aside::leave_to_cleaning(top.as_fd(), name);
         }
     }

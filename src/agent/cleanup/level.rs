@@ -1,9 +1,9 @@
-//! The walker's stack: the folders between the top of a tree and where it is.
+//! The walker's stack, which holds the directories between the top of a tree and the current position.
 //!
-//! Invariants
-//! * The top and the innermost folders are open; those between can be found again by `..` and their identity.
+//! # Invariants
 //!
-//! Never here: removing.
+//! * The top directory and the innermost directories are open. Those in between can be reopened through `..` and
+//!   verified by their device and inode numbers.
 
 use std::collections::HashSet;
 use std::ffi::CString;
@@ -12,41 +12,43 @@ use std::os::fd::OwnedFd;
 use rustix::fs::FileType;
 
 mod limits {
-    /// Folders held open, innermost first; far below the usual limit of 1024 descriptors.
+    /// The number of innermost directories that are kept open. This is far below the usual limit of 1024 descriptors.
     pub(super) const OPEN: usize = 32;
-    /// Entries that stay and are named in the evidence, per folder.
+    /// The maximum number of unremovable entries per directory that are named in the evidence.
     pub(super) const NAMED: usize = 8;
 }
 
-/// A folder on the way.
+/// One directory on the walker's stack.
 pub(super) struct Level {
-    /// Its name in the folder above; empty for the top.
+    /// The directory's name in its parent. Empty for the top directory.
     pub(super) name: CString,
-    /// Open while it is among the innermost.
+    /// The directory's descriptor, or `None` if it was closed to save descriptors.
     pub(super) folder: Option<OwnedFd>,
     pub(super) identity: (u64, u64),
-    /// Entries to see to, from the last on: inode, name and kind.
+    /// The entries still to process, as inode, name and file type. They are taken from the end.
     pub(super) batch: Vec<(u64, CString, FileType)>,
     pub(super) pass: Pass,
     pub(super) passes: u32,
-    /// Folders that stayed and were so deep that this one had to be opened again; its passes leave them out.
+    /// Subdirectories that could not be removed and were so deep that this directory had to be reopened. Later passes
+    /// skip them.
     pub(super) skipped: HashSet<CString>,
-    /// What is left in those.
+    /// The number of entries that remain inside the skipped subdirectories.
     pub(super) left_in_skipped: u64,
-    /// Entries that are to stay, or hold one that is; its passes leave them out.
+    /// Entries that must be kept, or that contain one that must. Later passes skip them.
     pub(super) kept: HashSet<CString>,
 }
 
-/// What the current pass over a folder met.
+/// The results of the current pass over a directory.
 #[derive(Default)]
 pub(super) struct Pass {
     pub(super) removed: u64,
     pub(super) stuck: Vec<(CString, String)>,
     pub(super) stuck_count: u64,
-    /// What is left in folders that this pass went into. The next pass goes into them again, and counts anew.
+    /// The number of entries that remain in the subdirectories that this pass entered. The next pass enters and counts
+    /// them again.
     pub(super) left_inside: u64,
-    /// Whether a folder that was empty had something in it again when it was to go: a process works against the walk, and
-    /// may be faster this time and slower the next.
+    /// Whether an emptied subdirectory gained new entries before it could be removed. This means that a process is
+    /// racing with the walker, so another pass may succeed.
     pub(super) refilled: bool,
     pub(super) ended: bool,
 }
@@ -66,7 +68,7 @@ impl Level {
         }
     }
 
-    /// Entries in it, at all levels, that stay.
+    /// Returns the number of entries that remain in this directory and all its subdirectories.
     pub(super) fn left(&self) -> u64 {
         self.pass.stuck_count + self.pass.left_inside + self.skipped.len() as u64 + self.left_in_skipped
     }
@@ -85,7 +87,8 @@ impl Level {
     }
 }
 
-/// Adds an inner folder, and closes one further out that can be found again; the top stays open.
+/// Pushes a subdirectory onto the stack, and closes an outer directory if too many are open. The top directory stays
+/// open.
 pub(super) fn push(stack: &mut Vec<Level>, level: Level) {
     stack.push(level);
     if let Some(index) = stack.len().checked_sub(limits::OPEN + 1)

@@ -1,19 +1,18 @@
-//! The marker file: what a job declares about its worker, read before its folder is removed.
+//! Reads the marker file in which a job can declare its worker unfit, before the job's directory is removed.
 //!
-//! A job that finds its worker unfit writes `broken` or `do_not_reuse` into `$REMUDA_OUTCOME`, a file in its working
-//! folder. It is the job's claim and nothing else: the registry lets it keep the worker from use, and counts it against the
-//! job's key. So all that a hostile job gains is harm to the reuse of the worker that it has anyway, and everything else
-//! that it may have put in the file's place is passed over: only a regular file is ever opened for reading, found beneath
-//! the folder through no link and in no other mount, and only a few bytes of it are read.
+//! A job makes this declaration by writing `broken` or `do_not_reuse` to `$REMUDA_OUTCOME`, a file in its working
+//! directory. The declaration is only the job's claim. The registry may take the worker out of service because of it,
+//! and counts it against the job's key, so a hostile job can only affect the reuse of its own worker. Anything else at
+//! that path is ignored: the agent reads only a few bytes, only from a regular file, and never follows a symlink or
+//! crosses a mount to reach it.
 //!
-//! What was read is noted in `kept` before the folder is removed, so that an agent that dies before its report is heard
-//! finds it again. The note is good until a later lease has a folder, or an operator has resumed the worker.
+//! The claim is saved in the worker's `kept` directory before the lease is removed, so it survives an agent crash
+//! before the report. It stays valid until a later lease has a directory or an operator resumes the worker.
 //!
-//! Invariants
-//! * Nothing that is not a regular file is opened but as a handle; no more than [`limits::BYTES`] are read.
-//! * A claim never fails a step, whatever is wrong with it.
+//! # Invariants
 //!
-//! Never here: what follows from a claim; the registry decides.
+//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::BYTES`] bytes are read.
+//! * An invalid claim never fails a step.
 
 use std::fs;
 use std::fs::File;
@@ -28,15 +27,16 @@ use serde::{Deserialize, Serialize};
 use crate::host::{LeasePaths, OUTCOME, Roots};
 use crate::os::{open, record};
 
-/// In a note: nothing is claimed any more.
+/// The value saved in place of a claim after an operator has resumed the worker.
 const RESUMED: &str = "resumed";
 
 mod limits {
-    /// The longest word, a line's end, and room to see that there is more.
+    /// The number of bytes read from a marker file: enough for the longest keyword and a newline, and to detect extra
+    /// content.
     pub(super) const BYTES: u64 = 32;
 }
 
-/// What a job has declared, and which lease's it was.
+/// A job's declaration about its worker, with the epoch of the job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
     epoch: u64,
@@ -44,7 +44,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Notes it where cleaning does not reach. False: there is no room for it now.
+    /// Saves the claim in a directory that cleaning does not remove. Returns `false` if the write fails, for example on
+    /// a full disk.
     pub(super) fn keep(&self, roots: &Roots) -> bool {
         let written = record::write(&note(roots), self);
         if let Err(error) = &written {
@@ -54,8 +55,10 @@ impl Claim {
     }
 }
 
-/// Reads the marker of the lease that is about to be removed, and notes what it says. A later lease that says nothing ends
-/// what an earlier one said. The claim is given back where there is no room for the note: to be kept when there is.
+/// Reads and saves the claim of the lease that is about to be removed. A later lease without a claim cancels an earlier
+/// claim.
+///
+/// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
 pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
     if let Some(claim) = find(roots, run) {
         return (!claim.keep(roots)).then_some(claim);
@@ -69,7 +72,8 @@ pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
     None
 }
 
-/// The claim of the newest lease up to `run` that makes one, and that no operator has resumed the worker after.
+/// Returns the claim of the newest lease up to `run` that made one, ignoring leases from before the worker was last
+/// resumed.
 fn find(roots: &Roots, run: u64) -> Option<Claim> {
     let over = noted(roots).filter(|noted| noted.word == RESUMED).map_or(0, |noted| noted.epoch);
     let epochs = roots.epochs().unwrap_or_default();
@@ -78,15 +82,17 @@ fn find(roots: &Roots, run: u64) -> Option<Claim> {
     claims.next()
 }
 
-/// What the worker's last job has declared: in its folder, if that is still there, or noted by a run before.
+/// Returns the declaration of the worker's last job, from its marker file or from the claim that an earlier cleaning
+/// run saved.
 pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let claim = find(roots, run).or_else(|| noted(roots).filter(|noted| noted.epoch >= newest));
     claim.and_then(|claim| meant(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
-/// An operator has resumed the worker: what was declared of it until now is over, also where the folder is still there
-/// because the plan had been cut to its stop step.
+/// Discards all earlier declarations after an operator has resumed the worker.
+///
+/// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
 pub(crate) fn forget(roots: &Roots) {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let epoch = noted(roots).map_or(newest, |noted| noted.epoch.max(newest));
@@ -103,7 +109,7 @@ fn note(roots: &Roots) -> PathBuf {
     roots.kept().join("declared.json")
 }
 
-/// The word in a lease's marker, if there is a marker and it holds one.
+/// Returns the contents of a lease's marker file, or `None` if the file is missing or is not a valid declaration.
 fn word(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
     let folder = open::open_folder(&lease.work(), openat2).ok().flatten()?;
@@ -114,8 +120,8 @@ fn word(lease: &LeasePaths) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// The marker, opened for reading once it is known to be a regular file: to open a fifo would wait for a writer, to open a
-/// device may do anything.
+/// Opens the marker file for reading if it is a regular file. Opening a FIFO would block, and opening a device can have
+/// side effects.
 fn marker(folder: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = if openat2 {
@@ -131,7 +137,7 @@ fn marker(folder: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
     open::reopen(handle.as_fd(), OFlags::NONBLOCK | OFlags::NOCTTY).ok()
 }
 
-/// What the bytes declare: one of the two words, and nothing else but blanks around it.
+/// Parses a marker file, which must contain `broken` or `do_not_reuse` and optional surrounding whitespace.
 fn meant(bytes: &[u8]) -> Option<Declaration> {
     match bytes.trim_ascii() {
         b"broken" => Some(Declaration::Broken),

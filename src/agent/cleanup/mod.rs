@@ -1,21 +1,24 @@
-//! Cleaning: a plan carried out step by step, each believed only when its end was observed.
+//! Runs a cleaning plan step by step and produces a receipt. A step counts as done only when its effect has been
+//! observed.
 //!
-//! The plan and the receipt are data. Steps run in the plan's order, side by side where their effects do not meet (see
-//! `stages`); each is tried until its post-condition was seen, its tries are used up, or its time is over. After a failed
-//! step the later ones are skipped, and said to be: deleting files under a process that could not be ended, or over a mount,
-//! would do harm and prove nothing. A run may be broken off at any point and done again from the beginning.
+//! Steps run in the order of the plan, and concurrently where they cannot interfere (see `stages`). Each step is
+//! retried until its postcondition holds, it runs out of attempts or it times out. After a step fails, the remaining
+//! steps are reported as skipped: deleting files under a process that could not be killed, or below a mount, would do
+//! harm and prove nothing. A run can be interrupted at any point and restarted from the beginning.
 //!
 //! ```text
-//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> root ──> baseline ──> probes ──> the last look ──> receipt
-//!                                └─ reset in their place          hooks where the plan has them       measures ──┘
+//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> root ──> baseline ──> probes ──> final comparison ──> receipt
+//!                                └─ or a reset instead            hooks where the plan has them       measurements ──┘
 //! ```
 //!
-//! Invariants
-//! * One result per step and per probe of the plan, in its order, also for kinds that this agent does not know (failed).
-//! * Nothing of a lease newer than the run is touched.
-//! * When [`run`] resolves, everything that it started has ended.
+//! The registry, not the agent, decides whether a receipt is acceptable.
 //!
-//! Never here: judging the receipt; whether the run is still wanted.
+//! # Invariants
+//!
+//! * The receipt has one result per step and per probe, in the order of the plan. Kinds unknown to this agent are
+//!   reported as failed.
+//! * Nothing that belongs to a lease newer than the run is touched.
+//! * When [`run`] resolves, everything that it started has ended.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,38 +54,38 @@ mod walk;
 
 pub(crate) use marker::forget as forget_declared;
 
-/// Version of the receipt's format.
+/// The version of the receipt format.
 const RECEIPT_VERSION: u32 = 1;
 
 mod limits {
     use std::time::Duration;
 
-    /// A step or run whose plan names no time.
+    /// The default timeouts of a step and of a whole run, used when the plan does not specify them.
     pub(super) const STEP: Duration = Duration::from_secs(10);
     pub(super) const RUN: Duration = Duration::from_secs(300);
 }
 
-/// Why there is no receipt.
+/// The reason why a cleaning run produced no receipt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CleaningError {
     /// The run was cancelled, and everything that it had started has ended.
     #[error("cancelled")]
     Cancelled,
-    /// The leases' folders cannot be listed, so that nothing proves which lease is the newest.
+    /// The lease directories cannot be listed, so the agent cannot tell which lease is the newest.
     #[error("cannot list the worker's lease folders")]
     Unreadable,
-    /// A newer lease has a folder here, so this run is none of the present.
+    /// A newer lease has a directory on this worker, so the cleaning run is stale.
     #[error("lease {epoch} is newer than this cleaning run")]
     Superseded {
-        /// The newest lease.
+        /// The epoch of the newest lease.
         epoch: u64,
     },
 }
 
-/// Carries a plan out.
+/// Runs a cleaning plan and returns its receipt.
 ///
-/// Await it to the end: to break it off, cancel the token and await it then. Dropping it cancels what it started, but
-/// cannot wait for that.
+/// Always await the future to completion. To interrupt it, cancel the token and keep awaiting. Dropping the future
+/// cancels the work that it started, but cannot wait for that work to end.
 pub async fn run(
     plan: &CleaningPlan,
     target: &Target,
@@ -91,7 +94,7 @@ pub async fn run(
     run_with(plan, target, None, cancel).await
 }
 
-/// The same on a host that has templates for step `root`.
+/// Runs a cleaning plan like [`run`], using the host's `templates` for the `root` step.
 pub(crate) async fn run_with(
     plan: &CleaningPlan,
     target: &Target,
@@ -101,18 +104,19 @@ pub(crate) async fn run_with(
     let (cancel, templates) = (cancel.child_token(), templates.cloned());
     let _cancel_if_dropped = cancel.clone().drop_guard();
     let (plan, target, runtime) = (plan.clone(), target.clone(), Handle::current());
-    // Most steps are over within a millisecond. To wake another thread for each, and this one after it, takes as long.
+    // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
+    // uses one blocking thread.
     let running = tokio::task::spawn_blocking(move || {
         runtime.block_on(run_here((&plan, templates.as_deref()), &target, &cancel))
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        // The runtime ends, and it has not begun.
+        // The runtime shut down before the task started.
         Err(_) => Err(CleaningError::Cancelled),
     })
 }
 
-/// The same, on a thread that may block.
+/// Runs a cleaning plan on the current thread, which must be allowed to block.
 async fn run_here(
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
@@ -125,7 +129,7 @@ async fn run_here(
                 return Err(CleaningError::Superseded { epoch });
             }
         }
-        // A cover may be in the way, which the first step takes away.
+        // A mount may be hiding the directory. The first step removes such mounts.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => {
             tracing::error!(
@@ -151,14 +155,14 @@ async fn run_here(
         return Err(CleaningError::Cancelled);
     }
     failpoint::hit("agent.clean.after_probes");
-    // After the probes, which run commands as hooks do.
+    // Compare after the probes, because probes run commands that can leave things behind.
     if failed.is_none() {
         shared |= compare(plan, target, &mut steps, cancel);
         if cancel.is_cancelled() {
             return Err(CleaningError::Cancelled);
         }
     }
-    // None is judged as a receipt that lacks them; zeroes would say something.
+    // Report missing measurements as `None`, because the registry would treat zeros as real values.
     let measures = check.measures().await;
     failpoint::hit("agent.clean.before_receipt");
     Ok(CleaningReceipt {
@@ -174,7 +178,7 @@ async fn run_here(
     })
 }
 
-/// Deletes on a low disk what earlier jobs have left, for half of the time that is there.
+/// Deletes the files of earlier jobs if disk space is low, using at most half of the time left until `deadline`.
 async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let (host, control) =
         (Arc::clone(target.roots.host()), Control::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
@@ -185,8 +189,8 @@ async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, canc
     }
 }
 
-/// Carries the plan's steps out, stage by stage. Beside the results: whether other workers of this agent may have left
-/// something that was found.
+/// Runs the plan's steps stage by stage. Returns their results, and `true` if another worker of this agent may be
+/// responsible for a leftover.
 async fn carry_out(
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
@@ -195,7 +199,8 @@ async fn carry_out(
 ) -> Result<(Vec<StepResult>, bool), CleaningError> {
     let mut results: Vec<Option<StepResult>> = vec![None; plan.steps.len()];
     let (mut failed, mut shared): (Option<&str>, bool) = (None, false);
-    // After a job in namespaces of its own, the steps that have a lane for themselves look at next to nothing.
+    // After a job that ran in its own namespaces, the `ipc` and `sockets` steps have too little work to justify extra
+    // threads.
     let is_little = Reach::since_clean(&target.roots).is_ok_and(|reach| reach == Reach::Nothing);
     for stage in stages::stages(&plan.steps) {
         let beside = stage.len() > 1 && !is_little;
@@ -229,7 +234,7 @@ async fn carry_out(
     Ok((results.into_iter().flatten().collect(), shared))
 }
 
-/// The pool's further folders, as they are for this worker.
+/// Returns the paths of the pool's extra directories for this worker.
 fn further(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
     plan.folders.iter().map(|folder| target.roots.further(folder)).collect()
 }
@@ -239,16 +244,18 @@ fn skipped(name: &str, failed: &str) -> StepResult {
     StepResult { name: name.to_owned(), outcome: Outcome::Skipped.into(), evidence, ..StepResult::default() }
 }
 
-/// The last look: what is there that was not there when the worker was clean, in the last step's evidence. Residue of a
-/// kind that a step of the plan answers for makes that last step a failed one. Whether other workers of this agent may have
-/// left something of it.
+/// Compares the host with its clean baseline, and fails the last step if it finds leftovers of a kind that the plan
+/// should have removed.
+///
+/// The leftovers are listed in that step's evidence. Returns `true` if another worker of this agent may be responsible
+/// for some of them.
 fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
     let Some(last) = steps.last_mut() else { return false };
     let (roots, named) = (&target.roots, further(plan, target));
     let (coverage, wanted) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
     let control = Control::new(limits::STEP, cancel);
     let look = || {
-        // Where a way cannot be followed, a step has said so.
+        // If a path cannot be resolved, an earlier step has already reported it.
         let folders = folders::real(&named, roots).unwrap_or_else(|_| named.clone());
         let again = sockets::closing(&control);
         let residue = baseline::compare_and_accept(roots, target.run, &folders, (coverage, &wanted), again)?;
@@ -274,7 +281,7 @@ fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cance
     shared
 }
 
-/// Probes of a worker that is not clean.
+/// Returns a "skipped" result for each probe, for use after the step named `failed` has failed.
 fn not_probed(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
     plan.probes.iter().map(|planned| health::skipped(&planned.name, &format!("{failed} failed"))).collect()
 }

@@ -1,15 +1,14 @@
-//! What a worker's user owns outside the worker's folders: in places that every user may write to.
+//! Removes files that a worker's user owns in world-writable locations outside the worker's directories.
 //!
-//! Only for workers with a user of their own can such things be distinguished from others'. A job in namespaces of its own
-//! has most of these places for itself, and a look through a host's /tmp takes its time. So that is taken only if a job had
-//! the host's places since they were last found clean (see `host::reach`); the small ones that all jobs share are always
-//! looked at.
+//! This works only for workers with a dedicated user, because ownership is what identifies the files. A job that runs
+//! in its own namespaces has private copies of most of these locations, and scanning the host's `/tmp` is slow. Those
+//! locations are therefore scanned only if a job has had access to them since they were last found clean (see
+//! `host::reach`). The small locations that all jobs share with the host are always scanned.
 //!
-//! Invariants
-//! * Only what belongs to the worker's user is removed, and what lies in its folders.
-//! * No mount is crossed and no symlink followed.
+//! # Invariants
 //!
-//! Never here: processes; the worker's own folders.
+//! * Only files that the worker's user owns, and the contents of directories that it owns, are removed.
+//! * No mount is crossed and no symlink is followed.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -27,16 +26,19 @@ use crate::host::reach::Reach;
 use crate::os::{mounts, open};
 use crate::processes::{Control, StepError, Tally};
 
-/// Places where any user may make files, or have programs make some for it: temporary files, shared memory, message
-/// queues. A job in namespaces has its own.
+/// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
+/// private copies of them.
 const HIDDEN: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
-/// The same that every job shares with the host: locks, orders to start something later, mail, what is left of programs that
-/// crashed. A folder that an operator opened to all users, such as a cache for all jobs, is not among them: whether what is
-/// there may stay is for the pool to say, which can name it as a further folder or as guarded.
+/// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
+/// commands, mail and crash reports.
+///
+/// Directories that an operator has opened to all users, such as a shared cache, are not listed. The pool decides about
+/// those by configuring them as extra or guarded directories.
 const SHARED: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
-/// Removes what the worker's user owns in shared places; nothing if it has the agent's user. The pool's further `folders`
-/// may be in such places: they were emptied, and stay.
+/// Removes the files that the worker's user owns in shared locations. Does nothing if jobs run as the agent's user.
+///
+/// The pool's extra `directories` may lie inside these locations. They have already been emptied and are kept.
 pub(super) fn remove_owned(
     roots: &Roots,
     folders: &[PathBuf],
@@ -49,17 +51,18 @@ pub(super) fn remove_owned(
     let sweep = Sweep { uid, kept, openat2: roots.host().capabilities().openat2, control };
     let hidden = HIDDEN.into_iter().filter(|_| reached);
     for place in hidden.chain(SHARED) {
-        // Where the host has a symlink, such as /var/mail to /var/spool/mail, it is the operator's.
+        // A symlink at one of these paths, such as /var/mail to /var/spool/mail, was made by the operator and is safe
+        // to follow.
         let Ok(place) = fs::canonicalize(place) else { continue };
         sweep.remove_in(&place, tally)?;
     }
     if reached { ipc::remove_objects(uid, control, tally) } else { Ok(()) }
 }
 
-/// A look through shared places for what one user owns.
+/// A scan of shared locations that removes one user's files.
 struct Sweep<'a> {
     uid: u32,
-    /// Folders of the worker's own, which other steps look after.
+    /// The worker's own directories, which other steps clean.
     kept: Vec<&'a Path>,
     openat2: bool,
     control: &'a Control,
@@ -68,7 +71,8 @@ struct Sweep<'a> {
 impl Sweep<'_> {
     fn remove_in(&self, place: &Path, tally: &mut Tally) -> Result<(), StepError> {
         let Some(top) = open::open_folder(place, self.openat2)? else { return Ok(()) };
-        // Names on the way from the top. Descriptors of all folders to come would be too many.
+        // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
+        // limit.
         let mut to_see: Vec<Vec<CString>> = vec![Vec::new()];
         while let Some(way) = to_see.pop() {
             self.control.check()?;
@@ -89,7 +93,7 @@ impl Sweep<'_> {
                 if status.st_uid == self.uid && !leads {
                     self.remove(folder.as_fd(), &name, &path, tally)?;
                 } else if is_folder && (leads || status.st_mode & 0o001 != 0) {
-                    // Where others may not pass, the user never was.
+                    // The worker's user cannot have created files below a directory that other users may not enter.
                     to_see.push(way.iter().cloned().chain([name]).collect());
                 }
             }
@@ -110,7 +114,8 @@ impl Sweep<'_> {
     }
 }
 
-/// The folder at the end of a way, if it is one still and on the same mount.
+/// Opens the directory at `components` below `top`. Returns `None` if it is no longer an accessible directory on the
+/// same mount.
 fn follow(top: BorrowedFd<'_>, way: &[CString]) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut here = rustix::fs::openat(top, c".", flags, Mode::empty())?;
@@ -118,13 +123,13 @@ fn follow(top: BorrowedFd<'_>, way: &[CString]) -> io::Result<Option<OwnedFd>> {
     for name in way {
         here = match rustix::fs::openat(&here, name, flags, Mode::empty()) {
             Ok(folder) => folder,
-            // It went, or its owner put something else there.
+            // The directory was removed or replaced.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
-            // Another user's filesystem that not even this one may look into.
+            // The directory is on another user's file system, which even the agent may not access.
             Err(Errno::ACCESS) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
     }
-    // What is mounted there has its own rules, and its own owner's cleaning.
+    // A different mount is its owner's responsibility.
     Ok((open::mount_of(here.as_fd())? == mount).then_some(here))
 }

@@ -1,13 +1,13 @@
-//! Steps that a pool adds: hooks, and resets by a command or a webhook.
+//! Runs the custom steps of a pool: hooks, and resets by command or webhook.
 //!
-//! A reset replaces wiping where that is not enough: it reverts a VM, or makes a container anew. It may be requested more
-//! than once for the same run, after a crash and for each try. The worker is checked after it like after any other step.
+//! A reset replaces the built-in cleanup where that is not enough, for example by reverting a VM or recreating a
+//! container. It may be requested more than once in the same run, after a crash or on a retry. The worker is checked
+//! after a reset just as after any other step.
 //!
-//! Invariants
-//! * The result of a command or webhook counts only if it came within its time.
-//! * All requests of a run have the same idempotency key.
+//! # Invariants
 //!
-//! Never here: how a command is kept on its lead (`processes::command`); what is wiped after a reset.
+//! * The result of a command or webhook counts only if it arrives before the timeout.
+//! * All webhook requests of a run have the same idempotency key.
 
 use std::io;
 
@@ -26,11 +26,11 @@ use crate::processes::{Control, StepError, Tally, Target, command};
 struct WebhookRequest<'a> {
     worker: &'a str,
     run: u64,
-    /// The last lease's epoch; zero for none.
+    /// The epoch of the last lease, or zero if there is none.
     lease: u64,
 }
 
-/// Carries out a reset; nothing left means that it was said to be done.
+/// Runs a reset step. The tally's `left` is zero if the command or webhook reported success.
 pub(super) async fn reset(
     step: &Step,
     plan: &CleaningPlan,
@@ -55,7 +55,8 @@ pub(super) async fn reset(
     (Ok(()), tally)
 }
 
-/// Runs the step's command; its post-condition is its status.
+/// Runs the command of a hook or reset step. The step succeeds if the command exits with status zero and none of its
+/// processes survive.
 pub(super) async fn command(
     step: &Step,
     plan: &CleaningPlan,
@@ -105,12 +106,12 @@ pub(super) async fn command(
     (ended, tally)
 }
 
-/// The newest lease that this run is to clean up after; zero where none has a folder any more.
+/// Returns the epoch of the newest lease that this run cleans up, or zero if no lease directory remains.
 fn last_lease(target: &Target) -> io::Result<u64> {
     Ok(target.roots.epochs()?.into_iter().rfind(|epoch| *epoch <= target.run).unwrap_or(0))
 }
 
-/// Posts to the webhook. True: it answered with 2xx. The text is its status line.
+/// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.
 async fn post(url: &str, target: &Target) -> io::Result<(bool, String)> {
     let wrong = |words: &str| io::Error::new(io::ErrorKind::InvalidInput, words.to_owned());
     let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;

@@ -24,9 +24,10 @@ use crate::supervisor::commands::{DetachedJob, RESULTS};
 use crate::supervisor::{self, ExecutionState, HelperWork, JobSpec};
 use crate::transfer::{self, Task};
 
-/// How long processes get to die of SIGKILL. Any that remain are left to step `stop`, which can kill whole cgroups.
+/// How long to wait for processes to exit after SIGKILL. Any that remain are left to the `stop` step, which can kill
+/// whole cgroups.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the results command is checked for its exit.
+/// How often to check whether the results command has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the job's record if its results are being collected or still can be.

@@ -1,12 +1,12 @@
-//! Sockets that still listen: the processes that hold one of the worker's user's are ended.
+//! Closes the listening sockets of a worker's user by killing the processes that hold them.
 //!
-//! A socket ends with the last process that has it. The worker's own processes were ended before. A socket that was
-//! handed to a process of another user belongs to that process: both are named, and left.
+//! A socket closes when the last process that holds it exits, and earlier steps have already ended the worker's
+//! processes. If a socket was passed to another user's process, the socket and the process are reported but left alone.
+//! Socket files are removed with their directories.
 //!
-//! Invariants
-//! * Only processes of the worker's own user are ended.
+//! # Invariants
 //!
-//! Never here: sockets that have files; these go with their folders.
+//! * Only processes of the worker's own user are killed.
 
 use std::time::Instant;
 
@@ -17,11 +17,11 @@ use crate::residue::listeners;
 mod limits {
     use std::time::Duration;
 
-    /// What the kernel may take to close the sockets of a process that was killed.
+    /// How long to wait for the kernel to close the sockets of a killed process.
     pub(super) const CLOSING: Duration = Duration::from_millis(500);
 }
 
-/// Ends the holders of the user's sockets, and observes that none waits any more.
+/// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
 pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     let begun = Instant::now();
     let mut backoff = Backoff::new();
@@ -58,8 +58,9 @@ pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tall
     }
 }
 
-/// Where jobs have the agent's user a socket does not say whose it is, but it ends with the last process that has it. So it
-/// is observed that no process of the scope lives.
+/// Verifies that no process in `scope` is alive, which implies that their sockets are closed.
+///
+/// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
 pub(super) fn none_in_use(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     let mut backoff = Backoff::new();
     loop {
@@ -76,7 +77,8 @@ pub(super) fn none_in_use(scope: &Scope, control: &Control, tally: &mut Tally) -
     }
 }
 
-/// Waits for what the kernel is closing, or a process is removing; false once that has taken too long.
+/// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
+/// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
 pub(super) fn closing(control: &Control) -> impl FnMut() -> Result<bool, StepError> {
     let (until, mut backoff) = (Instant::now() + limits::CLOSING, Backoff::new());
     move || {

@@ -1,8 +1,8 @@
-//! In which order steps are carried out: by the plan's, and side by side where their effects do not meet.
+//! Groups the steps of a cleaning plan into stages, so that independent steps can run concurrently.
 //!
-//! Whatever removes things comes after whatever ends those who make them. So there is one kind of stage in which steps have
-//! nothing to do with each other: that of removing files, objects and sockets, whose owners are gone. Steps of it that
-//! follow each other in a plan begin together.
+//! Leftovers are removed only after the processes that could create them have ended. The steps that remove files, IPC
+//! objects and sockets are then independent of each other, so they start together if they are adjacent in the plan.
+//! Every other step is a stage of its own.
 //!
 //! ```text
 //!   stop ──> strays ──> mounts ──> ┬─ files ──> temp ─┬──> hooks, reset ──> baseline
@@ -10,22 +10,21 @@
 //!                                  └─ sockets ────────┘
 //! ```
 //!
-//! Invariants
-//! * A step begins only when every step of an earlier stage has ended.
-//! * `files` and `temp` never run beside each other: both move things aside into the same folder, and look whether it is
-//!   empty.
+//! # Invariants
 //!
-//! Never here: carrying a step out.
+//! * A step starts only after all steps of earlier stages have ended.
+//! * `files` and `temp` never run concurrently, because both move files into the same `aside` directory and check that
+//!   it is empty.
 
 use std::ops::Range;
 
 use remuda_wire::v1::Step;
 use remuda_wire::v1::step::Kind;
 
-/// What runs beside each other: each lane by the places of its steps, which follow each other.
+/// A set of lanes that run concurrently. Each lane lists the plan indices of steps that run one after another.
 pub(super) type Stage = Vec<Vec<usize>>;
 
-/// The lane of a kind that has something beside it; none where it has a stage to itself.
+/// Returns the lane in which a kind of step runs, or `None` if it needs a stage of its own.
 fn lane(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Files | Kind::Temp => Some(0),
@@ -42,7 +41,7 @@ fn lane(kind: Kind) -> Option<usize> {
     }
 }
 
-/// The stages of a plan, in order; every step is in exactly one.
+/// Splits a plan's steps into stages, in order. Every step belongs to exactly one stage.
 pub(super) fn stages(steps: &[Step]) -> Vec<Stage> {
     let mut stages = Vec::new();
     let mut next = 0;

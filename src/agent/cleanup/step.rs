@@ -1,13 +1,12 @@
-//! One step of a plan: tried until its post-condition was observed, or its tries or its time are used up.
+//! Runs one step of a cleaning plan, retrying until its postcondition holds, it runs out of attempts or it times out.
 //!
-//! A cleaning run has a thread, and its blocking steps follow each other there; those that are beside others have a thread
-//! each, and are always waited for. A step's time covers all its tries; a reset, which waits for another program, has it for
-//! each.
+//! Blocking steps run one after another on the cleaning run's thread. Concurrent steps get a thread each and are always
+//! awaited. A step's timeout covers all its attempts, except for a reset, which waits for another program and gets the
+//! full timeout for each attempt.
 //!
-//! Invariants
-//! * "Done" is said only when the last try ended well and left nothing.
+//! # Invariants
 //!
-//! Never here: the order of steps.
+//! * A step is reported as done only if its last attempt succeeded and left nothing behind.
 
 use std::time::{Duration, Instant};
 
@@ -25,34 +24,34 @@ use crate::roots::Templates;
 use crate::supervisor::commands;
 use crate::{failpoint, folders, processes};
 
-/// Between two tries of a step.
+/// The delay between two attempts of a step.
 const BETWEEN_TRIES: Duration = Duration::from_millis(100);
 
-/// What a blocking step works on.
+/// The inputs of a step that performs blocking I/O.
 #[derive(Clone)]
 struct BlockingStep {
     target: Target,
     kind: Kind,
     grace: Duration,
-    /// The pool's further folders, as the plan names them.
+    /// The pool's extra directories, as written in the plan.
     folders: Vec<String>,
-    /// What of the host is looked at.
+    /// The parts of the host that are compared with the baseline.
     wanted: SnapshotScope,
-    /// How long files are deleted before the run goes on.
+    /// How long to wait for file deletion before the run continues.
     wait: files::Wait,
-    /// What the worker keeps of its jobs' caches.
+    /// The maximum total size of the caches that the worker keeps.
     cache_bytes: u64,
     control: Control,
 }
 
-/// What came of a step.
+/// The outcome of a cleaning step.
 pub(super) struct FinishedStep {
     pub(super) result: StepResult,
-    /// Whether other workers of this agent may have left something that it found.
+    /// Whether another worker of this agent may be responsible for a leftover that the step found.
     pub(super) shared: bool,
 }
 
-/// Carries one step out. `beside`: others are carried out at the same time.
+/// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
 pub(super) async fn carry_out(
     (step, beside): (&Step, bool),
     (plan, templates): (&CleaningPlan, Option<&Templates>),
@@ -122,7 +121,7 @@ pub(super) async fn carry_out(
     FinishedStep { result, shared: sum.shared }
 }
 
-/// Collects the results of the worker's last job, if that was detached and has not left them yet.
+/// Collects the results of the worker's last job, if it was a detached job whose results have not been collected yet.
 async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) -> Tally {
     let epochs = target.roots.epochs().unwrap_or_default();
     let mut leases =
@@ -212,11 +211,13 @@ impl BlockingStep {
         let (roots, run) = (&self.target.roots, self.target.run);
         let scope = Scope { roots: roots.clone(), tokens: 0..=run };
         self.control.check()?;
-        // These have nothing to do with folders, and may be at work beside a step that has.
+        // The `ipc` and `sockets` steps do not use the worker's directories, and may run concurrently with a step that
+        // does.
         if !matches!(self.kind, Kind::Ipc | Kind::Sockets) {
             unmount::uncover(roots, &self.control, tally)?;
         }
-        // Before any step acts on a folder: a plan to empty `/` must not get as far as its mounts.
+        // Validate the directories before any step acts on them. A plan that lists `/` must fail before it unmounts
+        // anything.
         let folders = match self.kind {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
             _ => folders::allowed(&self.folders, roots)?,
@@ -245,7 +246,7 @@ impl BlockingStep {
                 commands::keep(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 if let Some(claim) = claim {
-                    // On a full disk there is room for it only now.
+                    // Saving the claim failed earlier. If the disk was full, there may be space now.
                     claim.keep(roots);
                 }
                 failpoint::hit("agent.clean.after_files");
@@ -268,7 +269,8 @@ impl BlockingStep {
             Kind::Sockets => {
                 failpoint::hit("agent.clean.before_sockets");
                 match (roots.uid(), Reach::since_clean(roots)?) {
-                    // Also those that were handed to a process of another user, which could have made them itself.
+                    // This also skips sockets that were passed to another user's process, which could have created them
+                    // itself.
                     (_, Reach::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED),
                     (Some(uid), _) => sockets::close(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
@@ -284,7 +286,8 @@ impl BlockingStep {
                 self.count_differences(tally)?;
             }
             Kind::Reset => {
-                // The agent's own part; what the reset was for is its own to see to, and the last look's.
+                // Remove only the agent's own directories. The reset is responsible for everything else, and the final
+                // comparison verifies it.
                 commands::keep(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 files::remove_temporaries(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
@@ -294,7 +297,8 @@ impl BlockingStep {
         Ok(())
     }
 
-    /// Counts what was not there when the worker was last clean. What the kernel is about to close is waited for.
+    /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
+    /// finish closing things.
     fn count_differences(&self, tally: &mut Tally) -> Result<(), StepError> {
         let (found, _) =
             baseline::lasting_differences(&self.target.roots, &self.wanted, sockets::closing(&self.control))?;

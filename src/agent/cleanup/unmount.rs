@@ -1,16 +1,16 @@
-//! Mounts at and below a worker's roots, taken away from the latest to the first.
+//! Unmounts leftover mounts in a worker's directories, newest first.
 //!
-//! In the worker's own folder every mount is a leftover. At and in the pool's further folders, and at the worker's folder
-//! itself, operators may have mounts of their own: what was there before the worker's job is theirs and stays, counted by
-//! point, so that a mount on top of theirs is a leftover.
+//! Every mount inside the worker's directory is a leftover. Operators may have their own mounts on the worker's
+//! directory itself, and on or inside the pool's extra directories. Mounts that existed there before the job are kept.
+//! They are counted per mount point, so a mount stacked on top of an operator's mount is a leftover.
 //!
-//! A mount over the worker's own folders hides what is to be cleaned. It is taken away before any step looks.
+//! A mount over one of the worker's directories hides the files that must be cleaned, so it is removed before any step
+//! inspects them. Mounts in other namespaces disappear with their last process.
 //!
-//! Invariants
-//! * The further folders were found to be allowed before (see `folders`).
-//! * The last look at /proc/self/mountinfo found none that is due.
+//! # Invariants
 //!
-//! Never here: mounts of other namespaces; they end with their last process.
+//! * The extra directories have already been validated (see `folders`).
+//! * Unmounting succeeds only after `/proc/self/mountinfo` shows no remaining leftovers.
 
 use std::io;
 use std::path::PathBuf;
@@ -27,11 +27,13 @@ use crate::processes::{Backoff, Control, StepError, Tally};
 mod limits {
     use std::time::Duration;
 
-    /// A busy mount is asked for this long before it is detached: what keeps it busy mostly is a process about to end.
+    /// How long a busy mount is retried before it is detached lazily. It is usually kept busy by a process that is
+    /// about to exit.
     pub(super) const BUSY: Duration = Duration::from_millis(300);
 }
 
-/// Unmounts everything below the worker's folder, and what is in or over the further `folders` beyond what was `given`.
+/// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` that are not in
+/// `baseline_mounts`.
 pub(crate) fn unmount_leftovers(
     roots: &Roots,
     folders: &[PathBuf],
@@ -48,19 +50,20 @@ pub(crate) fn unmount_leftovers(
     unmount_all(look, "unmounted", control, tally)
 }
 
-/// Takes away what hides the worker's own folders, so that what is looked at is the worker's.
+/// Unmounts anything that hides the worker's directories, so that later steps see their real contents.
 ///
-/// A mount over the state folder, or over one that it lies in, is not the worker's to take away: that is an error.
+/// Returns an error if a mount covers the state directory or one of its ancestors, because a worker must not remove
+/// such a mount.
 pub(crate) fn uncover(roots: &Roots, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     roots.host().in_place()?;
-    // Each step asks, and mostly nothing is over them.
+    // Fast path: every step calls this, and usually nothing is mounted over the directories.
     if roots.folder().parent().is_some_and(mounts::is_open_folder) && roots.are_open() {
         return Ok(());
     }
     let left = tally.left;
     unmount_all(|| roots.covers(), "uncovered", control, tally)?;
     tally.left = left;
-    // Made while the folder was covered, they would have been made in the cover.
+    // Create missing directories only now, or they would have been created inside the covering mount.
     Ok(roots.make()?)
 }
 
@@ -86,7 +89,8 @@ fn unmount_all(
                     tally.removed += 1;
                     tally.evidence.note(word, shown);
                 }
-                // Busy for now, or gone with the one that it was in, or under one that is not gone yet.
+                // The mount is busy, has disappeared with its parent, or is hidden by another mount. The next iteration
+                // checks again.
                 Err(Errno::BUSY | Errno::INVAL | Errno::NOENT) => {}
                 Err(error) => return Err(not_unmounted(&shown, error).into()),
             }

@@ -1,21 +1,21 @@
-//! The walker: removes a tree that a hostile job may have prepared, and may still be changing.
+//! Deletes a directory tree safely, even if a hostile job prepared it and is still changing it.
 //!
-//! It holds folders by descriptor and names by single component, so nothing that is swapped meanwhile leads it elsewhere:
-//! the kernel resolves each step beneath the folder, without symlinks, magic links and mounts (`openat2`); where the
-//! kernel has no openat2, `O_NOFOLLOW` and the mount id of what was opened say the same. It keeps a stack of its own. Deep
-//! in a tree only the innermost folders stay open; the way back is `..`, believed only if it is the folder it was.
+//! The walker refers to directories by descriptor and to entries by a single path component, so swapping an entry
+//! cannot redirect it. With `openat2`, the kernel resolves each name beneath its directory and rejects symlinks, magic
+//! links and mounts. Without `openat2`, the walker uses `O_NOFOLLOW` and checks the mount ID of what it opened. It
+//! keeps an explicit stack. In a deep tree only the innermost directories stay open, and the others are reopened
+//! through `..` and verified by their identity.
 //!
 //! ```text
-//! pass over a folder: read and sort a batch ─> unlink, or go down ─> ... ─> end ─> again, until a pass finds nothing (done)
-//!                                                        or removes nothing, and nothing fills it again (left)
+//! pass over a directory: read and sort a batch ─> unlink or descend ─> ... ─> end ─> repeat, until a pass finds nothing (done)
+//!                                                        or removes nothing while nothing is being refilled (left)
 //! ```
 //!
-//! Invariants
-//! * No component is followed, no mount is entered; only entries of folders below the top are unlinked.
-//! * No error ends the walk: what cannot be removed is counted as left, with its reason.
-//! * Open descriptors and memory do not grow with the tree's depth or width, beyond a name and two numbers per level.
+//! # Invariants
 //!
-//! Never here: deciding what is to be removed.
+//! * No symlink is followed and no mount is entered. Only entries below the top directory are unlinked.
+//! * An entry that cannot be removed does not end the walk. It is counted as left, with the reason.
+//! * Descriptor and memory use do not grow with the tree's depth or width, except for a name and two numbers per level.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
@@ -36,26 +36,28 @@ use crate::processes::{Control, Evidence, StepError};
 mod limits {
     use std::time::Duration;
 
-    /// Bytes of folder entries read at once: some 2000 names.
+    /// The size of the buffer for reading directory entries, in bytes. It holds about 2,000 names.
     pub(super) const BATCH: usize = 64 << 10;
-    /// Entries that are put in order before they are removed; a megabyte or less, for each of the innermost folders.
+    /// The number of entries that are sorted together before they are removed. This takes at most a megabyte per open
+    /// directory.
     pub(super) const SORTED: usize = 10_000;
-    /// Passes over one folder that go on growing while it is emptied.
+    /// The maximum number of passes over a directory that keeps gaining entries while it is being emptied.
     pub(super) const PASSES: u32 = 1000;
-    /// Between two passes of which the first only met a faster process: as many passes as there may be then take
-    /// longer than whatever was about to end needs for it.
+    /// The delay after a pass that removed nothing because a process refilled the directory. It makes the passes last
+    /// long enough for an exiting process to finish.
     pub(super) const OUTRUN: Duration = Duration::from_millis(2);
-    /// Work and rest of a walk beside jobs: a fifth of a processor, in turns that no sync waits for noticeably.
+    /// The work and sleep periods of a throttled walk. It uses a fifth of a CPU, in slices too short to delay a sync
+    /// noticeably.
     pub(super) const AWAKE: Duration = Duration::from_millis(5);
     pub(super) const REST: Duration = Duration::from_millis(20);
-    /// A disk is low while less than one part in so many is free, of its blocks or its inodes: what is aside may be more than
-    /// what the next job finds.
+    /// A disk counts as low when less than one part in this many of its blocks or inodes is free. Set-aside files may
+    /// then take up more space than is left for the next job.
     pub(super) const FREE: u64 = 5;
 }
 
-/// Whether little is free on the disk of a folder.
+/// Returns `true` if the directory's file system is low on free blocks or inodes.
 pub(super) fn is_low(folder: impl AsFd) -> bool {
-    // As `df` does it: what only root may fill is neither free nor in use.
+    // Like `df`, count the space reserved for root as neither free nor used.
     let little = |free: u64, used: u64| free.saturating_mul(limits::FREE) < free.saturating_add(used);
     rustix::fs::fstatvfs(folder).is_ok_and(|disk| {
         little(disk.f_bavail, disk.f_blocks.saturating_sub(disk.f_bfree))
@@ -63,24 +65,24 @@ pub(super) fn is_low(folder: impl AsFd) -> bool {
     })
 }
 
-/// What the walker may use, and what it saw.
+/// Deletes directory trees and records what it removed and what it could not remove.
 pub(crate) struct Walker<'a> {
     control: &'a Control,
     openat2: bool,
-    /// What was seen.
+    /// The observations to include in the step's result.
     pub(crate) evidence: Evidence,
-    /// Entries removed.
+    /// The number of entries removed.
     pub(crate) removed: u64,
-    /// Entries that could not be removed.
+    /// The number of entries that could not be removed.
     pub(crate) left: u64,
     buffer: Vec<MaybeUninit<u8>>,
-    /// Mount points that are to stay, with the folders that they lie in.
+    /// The mount points to keep. Their parent directories are kept too.
     kept: Vec<PathBuf>,
-    /// Since when it has worked without a rest, if it takes any.
+    /// The time of the last sleep, or `None` if the walker is not throttled.
     awake: Option<Instant>,
 }
 
-/// What became of an entry.
+/// The result of trying to remove one directory entry.
 enum EntryOutcome {
     Gone,
     Enter,
@@ -88,7 +90,7 @@ enum EntryOutcome {
 }
 
 impl<'a> Walker<'a> {
-    /// A walker that has removed nothing yet.
+    /// Creates an unthrottled walker.
     pub(crate) fn new(control: &'a Control, openat2: bool) -> Self {
         let buffer = vec![MaybeUninit::uninit(); limits::BATCH];
         Self {
@@ -103,12 +105,12 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// The same, which leaves these mount points and counts them as in order.
+    /// Makes the walker keep these mount points without counting them as leftovers.
     pub(crate) fn keeping(self, kept: Vec<PathBuf>) -> Self {
         Self { kept, ..self }
     }
 
-    /// The same, which leaves most of its time and of the disk's to others, as long as the disk has room.
+    /// Makes the walker sleep regularly to leave CPU time and disk bandwidth to jobs, unless disk space is low.
     pub(crate) fn resting(self) -> Self {
         Self { awake: Some(Instant::now()), ..self }
     }
@@ -123,14 +125,17 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    /// Whether this entry is a mount point that is to stay.
+    /// Returns `true` if the entry is a mount point that must be kept.
     fn is_kept(&self, folder: BorrowedFd<'_>, name: &CStr) -> bool {
         !self.kept.is_empty()
             && std::fs::read_link(proc_path(folder))
                 .is_ok_and(|folder| self.kept.contains(&folder.join(OsStr::from_bytes(name.to_bytes()))))
     }
 
-    /// Removes all entries of `top`, not `top` itself. Errors only out of time or cancelled; else see `left`.
+    /// Removes all entries of `top`, but not `top` itself.
+    ///
+    /// Entries that cannot be removed are counted in `left`. Returns an error on timeout or cancellation, or if a
+    /// directory cannot be read.
     pub(crate) fn empty(&mut self, top: OwnedFd) -> Result<(), StepError> {
         let identity = identity(top.as_fd())?;
         let mount = if self.openat2 { 0 } else { mount_of(top.as_fd())? };
@@ -168,7 +173,8 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    /// The next entry of a folder, over as many passes as it takes; none when it is empty or nothing more can be removed.
+    /// Returns the next entry of a directory, starting new passes as needed. Returns `None` when the directory is empty
+    /// or nothing more can be removed.
     fn next_entry(&mut self, level: &mut Level) -> Result<Option<(CString, FileType)>, StepError> {
         loop {
             if let Some((_, name, kind)) = level.batch.pop() {
@@ -182,8 +188,8 @@ impl<'a> Walker<'a> {
                 while !level.pass.ended && level.batch.len() < limits::SORTED {
                     level.pass.ended = !self.read_batch(folder, &mut level.batch)?;
                 }
-                // Folders tell their entries by the hashes of their names; what lies side by side on the disk goes side
-                // by side.
+                // Directories list their entries in hash order. Sort by inode so that entries that are adjacent on disk
+                // are removed together.
                 level.batch.sort_unstable_by_key(|(inode, ..)| std::cmp::Reverse(*inode));
                 continue;
             }
@@ -200,7 +206,7 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Reads some entries; false at the end of the folder.
+    /// Appends one buffer of entries to `batch`. Returns `false` at the end of the directory.
     fn read_batch(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -211,7 +217,7 @@ impl<'a> Walker<'a> {
             match entry {
                 Ok(entry) if matches!(entry.file_name().to_bytes(), b"." | b"..") => {}
                 Ok(entry) => batch.push((entry.ino(), entry.file_name().to_owned(), entry.file_type())),
-                // The folder was removed under us: it holds nothing any more.
+                // The directory was removed concurrently, so it has no more entries.
                 Err(Errno::NOENT) => return Ok(false),
                 Err(error) => return Err(io::Error::from(error).into()),
             }
@@ -222,11 +228,11 @@ impl<'a> Walker<'a> {
         Ok(false)
     }
 
-    /// Removes one entry, or says that it is a folder with something in it.
+    /// Tries to remove one entry. Returns [`EntryOutcome::Enter`] if it is a non-empty directory.
     fn remove(&mut self, folder: BorrowedFd<'_>, name: &CStr, kind: FileType) -> EntryOutcome {
         let mut as_folder = kind == FileType::Directory;
         let mut helped = false;
-        // Turns: it was another kind than it seemed; rights were in the way; both at once by a race.
+        // Retry if the entry had an unexpected type, if permissions were in the way, or if a race caused both.
         for _ in 0..4 {
             let flags = if as_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
             match rustix::fs::unlinkat(folder, name, flags) {
@@ -247,12 +253,13 @@ impl<'a> Walker<'a> {
         EntryOutcome::Stuck("changes".to_owned())
     }
 
-    /// Takes what may be in the way: flags of the entry and of its folder, and the folder's closed mode.
+    /// Clears the immutable and append-only flags of an entry and its directory, and gives the owner full access to the
+    /// directory. Returns `true` if anything changed.
     pub(crate) fn help(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> bool {
         let mut changed = self.clear_flags(folder);
         if let Ok(entry) = self.handle(folder, name)
             && let Ok(status) = rustix::fs::fstat(&entry)
-            // Never opened: devices, whose opening may do something, and what is followed.
+            // Never open devices, which can have side effects, or symlinks.
             && matches!(FileType::from_raw_mode(status.st_mode), FileType::RegularFile | FileType::Directory)
             && let Ok(file) = reopen(entry.as_fd(), OFlags::NONBLOCK)
         {
@@ -261,7 +268,7 @@ impl<'a> Walker<'a> {
         changed | self.open_mode(folder)
     }
 
-    /// Takes what may be in the way inside a folder that is to be moved: its closed mode.
+    /// Gives the owner full access to a subdirectory, so that it can be moved or opened.
     pub(crate) fn help_inside(&mut self, above: BorrowedFd<'_>, name: &CStr) {
         if let Ok(handle) = self.handle(above, name)
             && rustix::fs::fstat(&handle)
@@ -272,7 +279,7 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Gives a closed folder's owner all rights; true if they were missing.
+    /// Gives the owner full access to a directory. Returns `true` if the mode changed.
     fn open_mode(&mut self, folder: BorrowedFd<'_>) -> bool {
         let Ok(status) = rustix::fs::fstat(folder) else { return false };
         let mode = Mode::from_raw_mode(status.st_mode);
@@ -281,7 +288,7 @@ impl<'a> Walker<'a> {
         opened
     }
 
-    /// Clears the immutable and the append-only flag; true if one was set and is not any more.
+    /// Clears the immutable and append-only flags. Returns `true` if one of them was set and has been cleared.
     fn clear_flags(&mut self, file: BorrowedFd<'_>) -> bool {
         let fixed = IFlags::IMMUTABLE | IFlags::APPEND;
         let Ok(flags) = rustix::fs::ioctl_getflags(file) else { return false };
@@ -290,7 +297,7 @@ impl<'a> Walker<'a> {
         cleared
     }
 
-    /// Opens a folder to walk into; the error is the reason why it stays.
+    /// Opens a subdirectory to descend into. The error is the reason why it cannot be removed.
     fn enter(&mut self, above: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut opened = self.open(above, name, flags);
@@ -308,7 +315,7 @@ impl<'a> Walker<'a> {
         Ok((folder, identity))
     }
 
-    /// A descriptor that stands for the entry without opening it.
+    /// Returns an `O_PATH` descriptor, which refers to the entry without opening it.
     fn handle(&self, folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
         self.open(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
@@ -317,7 +324,7 @@ impl<'a> Walker<'a> {
         if self.openat2 { open_beneath(folder, name, flags) } else { openat(folder, name, flags, Mode::empty()) }
     }
 
-    /// Removes one entry of `folder` with all that is in it.
+    /// Removes one entry of `directory`, recursively.
     pub(crate) fn remove_entry(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> Result<(), StepError> {
         let mut reason = match self.remove(folder, name, FileType::Unknown) {
             EntryOutcome::Gone => {
@@ -349,7 +356,7 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    /// Goes back up from a folder that is done with, and removes it from the one above.
+    /// Pops a finished directory from the stack and removes it from its parent.
     fn leave(&mut self, stack: &mut Vec<Level>) -> Result<(), StepError> {
         let Some(mut done) = stack.pop() else { return Ok(()) };
         let above = stack.last_mut().expect("the top is never left");
@@ -357,7 +364,7 @@ impl<'a> Walker<'a> {
         if again {
             let inner = done.folder.as_ref().expect("the innermost folder is open").as_fd();
             match reopen_above(inner, above.identity) {
-                // A fresh descriptor reads from the start, so the pass begins anew.
+                // A new descriptor reads from the beginning, so the pass restarts.
                 Ok(folder) => above.reopened(folder),
                 Err(reason) => {
                     self.lost_way(stack, &reason);
@@ -381,7 +388,7 @@ impl<'a> Walker<'a> {
                 self.removed += 1;
                 return Ok(());
             }
-            // What is in it is counted already.
+            // The remaining contents have already been counted.
             EntryOutcome::Enter if left_inside > 0 => "not-empty".to_owned(),
             EntryOutcome::Enter => {
                 above.pass.refilled = true;
@@ -400,7 +407,8 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    /// A folder that we are in was moved: everything between it and the top waits for the next walk.
+    /// Unwinds to the top directory after a directory on the stack was moved. The abandoned directories are left for
+    /// the next walk.
     fn lost_way(&mut self, stack: &mut Vec<Level>, reason: &str) {
         self.evidence.note("moved-away", reason);
         while stack.len() > 1 {
@@ -410,13 +418,13 @@ impl<'a> Walker<'a> {
         if let Some(top) = stack.last_mut()
             && top.folder.is_none()
         {
-            // The top is held open for the whole walk; see `push`.
+            // The top directory is held open for the whole walk; see `push`.
             self.left += 1;
             stack.clear();
         }
     }
 
-    /// Takes over the reasons for which a folder's last pass could not remove something.
+    /// Adds the entries that a directory's last pass could not remove to the evidence, with their reasons.
     fn settle(&mut self, level: Level) {
         for (name, reason) in level.pass.stuck {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
