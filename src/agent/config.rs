@@ -364,7 +364,7 @@ impl AgentConfig {
 /// Validates environment variables for jobs. Returns the first problem, or `None` if they are all valid.
 fn wrong_variable(env: &BTreeMap<String, String>) -> Option<String> {
     env.iter().find_map(|(name, value)| match name {
-        name if is_reserved_variable(name) => Some(format!("cannot set {name}: the agent does")),
+        name if is_reserved_variable(name) => Some(format!("cannot set {name}: it is reserved for the agent")),
         name if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') => {
             Some(format!("must hold pairs of the form NAME = \"value\", not {name:?} = {value:?}"))
         }

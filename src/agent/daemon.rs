@@ -199,13 +199,13 @@ impl Agent {
         let ended = tokio::select! {
             never = collected => never,
             never = given_back => never,
-            kept = self.sessions.keep(&self.stop) => kept.context("the agent cannot go on without its state folder"),
+            kept = self.sessions.keep(&self.stop) => kept.context("the agent cannot continue without its state directory"),
             () = self.until_ended(shutdown, orphaned, drain) => Ok(()),
         };
         self.end().await;
         for roots in self.host.others("").unwrap_or_default() {
             if let Err(error) = crate::roots::lease::discard_ahead(&roots) {
-                tracing::warn!(worker = roots.worker(), %error, "cannot end the root that was made ahead");
+                tracing::warn!(worker = roots.worker(), %error, "cannot discard the root that was prepared for the next lease");
             }
         }
         // This removes only empty cgroups, so those of running jobs remain.
@@ -247,7 +247,7 @@ impl Agent {
                     tracing::error!(
                         worker = handle.name,
                         %error,
-                        "cannot list the worker's lease folders: its job is not ended"
+                        "cannot list the worker's lease directories, so its job cannot be ended"
                     );
                     continue;
                 }
@@ -294,7 +294,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
     let job_defaults = JobDefaults::of(config).context("cannot give jobs their groups (setting `groups`)")?;
     let switches = switches.with_uids_from(config.uids_from).with_job_defaults(job_defaults);
     Host::open(&config.state_dir, &switches, launcher.keeping(config.job_output_bytes))
-        .with_context(|| format!("cannot prepare the workers' folders in {}", config.state_dir.display()))
+        .with_context(|| format!("cannot prepare the workers' directories in {}", config.state_dir.display()))
 }
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
@@ -431,7 +431,7 @@ fn serve(
         if let Err(error) = serving.await {
             tracing::error!(
                 %error,
-                "the port for jobs has failed: no job can be started here until the agent is restarted"
+                "the execution service has failed: restart the agent to run jobs on this host again"
             );
         }
     }))

@@ -93,7 +93,7 @@ fn trim(store: &Path, most: u64) -> io::Result<()> {
                 room -= piece.bytes;
                 continue;
             }
-            tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "dropped: above the pool's cache_bytes");
+            tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "evicting part of a cache that exceeds the pool's cache_bytes");
             caches::discard(store, &cache.join(&piece.path))?;
             // Evict all older pieces too, unless this piece exceeds the limit on its own.
             room = if piece.bytes > most { room } else { 0 };
@@ -194,7 +194,7 @@ pub(super) fn make_room(
         if !is_short()? {
             break;
         }
-        tracing::info!(cache = %cache.display(), "dropped: the disk is short");
+        tracing::info!(cache = %cache.display(), "evicting a cache because disk space is low");
         let discarded = caches::discard(store, &cache).map_err(StepError::from);
         log_and_continue(discarded.and_then(|()| empty_trash(store, walker())), "evict a cache", &cache)?;
     }
@@ -226,7 +226,7 @@ impl Tending {
             match tokio::task::spawn_blocking(move || tend(&host, bounds, &control)).await {
                 Ok(Ok(()) | Err(StepError::Cancelled)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "cannot trim the caches of jobs: that is tried after the next job")
+                    tracing::warn!(%error, "cannot trim job caches; retrying after the next job")
                 }
                 Err(error) => {
                     tracing::error!(%error, "trimming the caches of jobs stopped because of a bug in the agent")
@@ -249,7 +249,7 @@ fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control)
     for (store, most) in bounds {
         for cache in caches::kept_in(&store).into_iter().filter(|_| most > 0) {
             match measure(&cache, control) {
-                Err(StepError::Io(error)) => tracing::debug!(cache = %cache.display(), %error, "not measured"),
+                Err(StepError::Io(error)) => tracing::debug!(cache = %cache.display(), %error, "cannot measure a cache"),
                 measured => measured?,
             }
         }

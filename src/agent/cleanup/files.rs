@@ -171,7 +171,7 @@ struct Removal<'a> {
 impl<'a> Removal<'a> {
     fn begin(roots: &'a Roots, run: u64, (control, wait): (&'a Control, Wait)) -> Result<Self, StepError> {
         let openat2 = roots.host().capabilities().openat2;
-        let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's folder is gone");
+        let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
         let worker = open::open_folder(&roots.folder(), openat2)?.ok_or_else(missing)?;
         let aside = part(worker.as_fd(), "aside", control, openat2)?;
         Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
@@ -298,7 +298,7 @@ fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) ->
             Err(error) => return Err(io::Error::from(error).into()),
         }
     }
-    Err(io::Error::other(format!("cannot keep {name} a folder: something replaces it again and again")).into())
+    Err(io::Error::other(format!("cannot create directory {name}: another process keeps replacing it")).into())
 }
 
 /// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.

@@ -47,9 +47,9 @@ pub(crate) async fn delete_beside_jobs(host: Arc<Host>, asked: Arc<Notify>, stop
         let deleted = deleted.await;
         match deleted {
             Ok(Ok(()) | Err(StepError::Cancelled)) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "cannot delete what ended jobs have left: that is tried again"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot delete the files of ended jobs; will retry"),
             Err(error) => {
-                tracing::error!(%error, "deleting what ended jobs have left stopped because of a bug in the agent")
+                tracing::error!(%error, "deleting the files of ended jobs failed because of a bug in the agent")
             }
         }
         tokio::select! {
@@ -176,7 +176,7 @@ fn delete_in<'a>(
         walker.remove_entry(top.as_fd(), name)?;
         let removed = walker.removed;
         let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-        tracing::debug!(folder = %place.display(), ?name, removed, stays, "deleted what an ended job has left");
+        tracing::debug!(folder = %place.display(), ?name, removed, stays, "deleted the files of an ended job");
         if stays {
             // If this fails, the next background pass retries the deletion.
             let _ = aside::leave_to_cleaning(top.as_fd(), name);

@@ -49,7 +49,7 @@ impl Claim {
     pub(super) fn keep(&self, roots: &Roots) -> bool {
         let written = record::write(&note(roots), self);
         if let Err(error) = &written {
-            tracing::warn!(worker = roots.worker(), %error, "cannot save what a job has declared of its worker");
+            tracing::warn!(worker = roots.worker(), %error, "cannot save a job's declaration about its worker");
         }
         written.is_ok()
     }
@@ -67,7 +67,7 @@ pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
     if noted(roots).is_some_and(|noted| later(&noted))
         && let Err(error) = fs::remove_file(note(roots))
     {
-        tracing::warn!(worker = roots.worker(), %error, "cannot remove what an earlier job has declared");
+        tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's declaration about its worker");
     }
     None
 }

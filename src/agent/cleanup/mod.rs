@@ -72,7 +72,7 @@ pub enum CleaningError {
     #[error("cancelled")]
     Cancelled,
     /// The lease directories cannot be listed, so the agent cannot tell which lease is the newest.
-    #[error("cannot list the worker's lease folders")]
+    #[error("cannot list the worker's lease directories")]
     Unreadable,
     /// A newer lease has a directory on this worker, so the cleaning run is stale.
     #[error("lease {epoch} is newer than this cleaning run")]
@@ -135,7 +135,7 @@ async fn run_here(
             tracing::error!(
                 worker = target.roots.worker(),
                 %error,
-                "cannot list the worker's lease folders: the cleaning run is given up"
+                "cannot list the worker's lease directories; abandoning the cleaning run"
             );
             return Err(CleaningError::Unreadable);
         }
@@ -185,7 +185,7 @@ async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, canc
     let least = later::FreeDisk::of(plan);
     let made = tokio::task::spawn_blocking(move || later::make_room(&host, least, &control)).await;
     if let Ok(Err(error)) = made {
-        tracing::warn!(worker = target.roots.worker(), %error, "cannot delete what earlier jobs have left");
+        tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }
 }
 
