@@ -89,7 +89,7 @@ pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow
         let orphaned = orphaned.clone();
         parent::at_end(move || orphaned.cancel());
     }
-    agent.live(&shutdown, &orphaned, config.drain).await
+    agent.run_until_shutdown(&shutdown, &orphaned, config.drain).await
 }
 
 /// The components of a running agent.
@@ -114,11 +114,11 @@ impl Agent {
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let (stop, closing, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let records = config.workers.iter().map(|worker| Ok((worker.name.clone(), record(&folder, worker)?)));
+        let records = config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&folder, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
-        let labels = described(config, &records);
+        let labels = configs_by_full_name(config, &records);
         let context = Arc::new(AgentContext {
-            link: link(config, &identity)?,
+            link: create_link(config, &identity)?,
             agent: identity.id.clone(),
             cleaner: HostCleaner::start(&host, &tasks, &stop),
             distance: host.distance(),
@@ -135,14 +135,14 @@ impl Agent {
         if let Some(address) = config.admin {
             let seen = live.subscribe();
             let ready = move || *seen.borrow();
-            let (door, _) = port(&context.folder, config.protects(address), Protocol::Http)?;
+            let (door, _) = acceptor(&context.folder, config.protects(address), Protocol::Http)?;
             let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, stop.clone()).await;
             let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
             tracing::info!(%bound, "metrics served");
         }
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
-        let (door, certificate) = port(&context.folder, config.protects_jobs(), Protocol::Grpc)?;
+        let (door, certificate) = acceptor(&context.folder, config.protects_jobs(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
         let workers = Workers::start(records, context);
         let executions = Executions {
@@ -180,7 +180,7 @@ impl Agent {
     }
 
     /// Runs the agent until `shutdown` or `orphaned` is cancelled, and then shuts it down.
-    pub(crate) async fn live(
+    pub(crate) async fn run_until_shutdown(
         mut self,
         shutdown: &CancellationToken,
         orphaned: &CancellationToken,
@@ -299,7 +299,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
 /// there.
-fn record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
+fn load_worker_record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match folder.worker(&worker.name)? {
         Some(known) if known.pool == worker.pool => return Ok(known),
@@ -321,7 +321,7 @@ fn record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerR
 }
 
 /// Returns each worker's configuration, keyed by its full resource name.
-fn described(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
+fn configs_by_full_name(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
     let full = |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
     both.map(|((_, record), worker)| (full(record, worker), worker.clone())).collect()
@@ -364,7 +364,7 @@ fn describe_workers(
 
 /// Creates the agent's connection to the replicas. The agent's key serves as its access token, and is sent only if no
 /// endpoint could expose it to eavesdroppers.
-fn link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
+fn create_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
     let builder = Client::builder(&config.endpoints).sticky();
     let builder = config.ca.iter().fold(builder, ClientBuilder::ca_file);
     let client = builder.clone().build()?;
@@ -376,7 +376,7 @@ fn link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_c
 
 /// Returns the acceptor for a listener. If `secure` is set, it uses TLS with the agent's certificate, whose fingerprint
 /// is also returned.
-fn port(folder: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
+fn acceptor(folder: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
     if !secure {
         return Ok((Door::default(), None));
     }

@@ -210,7 +210,7 @@ pub(crate) struct Tending {
 
 impl Tending {
     /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
-    pub(crate) fn ask(&self, roots: &Roots, most: u64) {
+    pub(crate) fn request_trim(&self, roots: &Roots, most: u64) {
         let store = caches::store(&roots.folder());
         if store.exists() {
             self.bounds.lock().insert(store, most);

@@ -95,14 +95,14 @@ pub(crate) fn remove_temporaries(
     let noted = baseline::noted_tops(roots, folders)?;
     for folder in folders {
         let was = noted.iter().find(|(noted, _)| noted == folder).map(|(_, was)| was);
-        empty(roots, folder, was, given, control, tally)?;
+        empty_directory(roots, folder, was, given, control, tally)?;
     }
     Ok(())
 }
 
 /// Empties a directory in place, restores its original attributes and counts the entries that remain. The operator's
 /// mounts are kept.
-fn empty(
+fn empty_directory(
     roots: &Roots,
     folder: &Path,
     was: Option<&FolderAttributes>,

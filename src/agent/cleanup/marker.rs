@@ -64,7 +64,7 @@ pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
         return (!claim.keep(roots)).then_some(claim);
     }
     let later = |noted: &Claim| roots.epochs().unwrap_or_default().iter().any(|epoch| noted.epoch < *epoch);
-    if noted(roots).is_some_and(|noted| later(&noted))
+    if saved_claim(roots).is_some_and(|noted| later(&noted))
         && let Err(error) = fs::remove_file(note(roots))
     {
         tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's declaration about its worker");
@@ -75,10 +75,10 @@ pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
 /// Returns the claim of the newest lease up to `run` that made one, ignoring leases from before the worker was last
 /// resumed.
 fn find(roots: &Roots, run: u64) -> Option<Claim> {
-    let over = noted(roots).filter(|noted| noted.word == RESUMED).map_or(0, |noted| noted.epoch);
+    let over = saved_claim(roots).filter(|noted| noted.word == RESUMED).map_or(0, |noted| noted.epoch);
     let epochs = roots.epochs().unwrap_or_default();
     let claims = epochs.into_iter().rev().filter(|epoch| over < *epoch && *epoch <= run);
-    let mut claims = claims.filter_map(|epoch| Some(Claim { epoch, word: word(&roots.lease(epoch))? }));
+    let mut claims = claims.filter_map(|epoch| Some(Claim { epoch, word: read_marker(&roots.lease(epoch))? }));
     claims.next()
 }
 
@@ -86,7 +86,7 @@ fn find(roots: &Roots, run: u64) -> Option<Claim> {
 /// run saved.
 pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let claim = find(roots, run).or_else(|| noted(roots).filter(|noted| noted.epoch >= newest));
+    let claim = find(roots, run).or_else(|| saved_claim(roots).filter(|noted| noted.epoch >= newest));
     claim.and_then(|claim| meant(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
@@ -95,13 +95,13 @@ pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
 pub(crate) fn forget(roots: &Roots) {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let epoch = noted(roots).map_or(newest, |noted| noted.epoch.max(newest));
+    let epoch = saved_claim(roots).map_or(newest, |noted| noted.epoch.max(newest));
     if epoch > 0 {
         Claim { epoch, word: RESUMED.to_owned() }.keep(roots);
     }
 }
 
-fn noted(roots: &Roots) -> Option<Claim> {
+fn saved_claim(roots: &Roots) -> Option<Claim> {
     record::read(&note(roots)).ok().flatten()
 }
 
@@ -110,7 +110,7 @@ fn note(roots: &Roots) -> PathBuf {
 }
 
 /// Returns the contents of a lease's marker file, or `None` if the file is missing or is not a valid declaration.
-fn word(lease: &LeasePaths) -> Option<String> {
+fn read_marker(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
     let folder = open::open_folder(&lease.work(), openat2).ok().flatten()?;
     let file = marker(folder.as_fd(), openat2)?;

@@ -141,7 +141,7 @@ async fn run_here(
         }
     }
     let deadline = begun + duration_or(plan.timeout.as_ref(), limits::RUN);
-    let (mut steps, mut shared) = carry_out((plan, templates), target, deadline, cancel).await?;
+    let (mut steps, mut shared) = run_steps((plan, templates), target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
         make_room(plan, target, deadline, cancel).await;
@@ -191,7 +191,7 @@ async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, canc
 
 /// Runs the plan's steps stage by stage. Returns their results, and `true` if another worker of this agent may be
 /// responsible for a leftover.
-async fn carry_out(
+async fn run_steps(
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     deadline: Instant,
@@ -209,7 +209,7 @@ async fn carry_out(
             for place in lane {
                 let planned = &plan.steps[place];
                 let step = match failed {
-                    None => step::carry_out((planned, beside), (plan, templates), target, deadline, cancel).await,
+                    None => step::run_step((planned, beside), (plan, templates), target, deadline, cancel).await,
                     Some(failed) => step::FinishedStep { result: skipped(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {
@@ -235,7 +235,7 @@ async fn carry_out(
 }
 
 /// Returns the paths of the pool's extra directories for this worker.
-fn further(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
+fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
     plan.folders.iter().map(|folder| target.roots.further(folder)).collect()
 }
 
@@ -251,7 +251,7 @@ fn skipped(name: &str, failed: &str) -> StepResult {
 /// for some of them.
 fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
     let Some(last) = steps.last_mut() else { return false };
-    let (roots, named) = (&target.roots, further(plan, target));
+    let (roots, named) = (&target.roots, extra_directories(plan, target));
     let (coverage, wanted) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
     let control = Control::new(limits::STEP, cancel);
     let look = || {

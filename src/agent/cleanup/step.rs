@@ -36,7 +36,7 @@ struct BlockingStep {
     /// The pool's extra directories, as written in the plan.
     folders: Vec<String>,
     /// The parts of the host that are compared with the baseline.
-    wanted: SnapshotScope,
+    snapshot_scope: SnapshotScope,
     /// How long to wait for file deletion before the run continues.
     wait: files::Wait,
     /// The maximum total size of the caches that the worker keeps.
@@ -52,7 +52,7 @@ pub(super) struct FinishedStep {
 }
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
-pub(super) async fn carry_out(
+pub(super) async fn run_step(
     (step, beside): (&Step, bool),
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
@@ -301,7 +301,7 @@ impl BlockingStep {
     /// finish closing things.
     fn count_differences(&self, tally: &mut Tally) -> Result<(), StepError> {
         let (found, _) =
-            baseline::lasting_differences(&self.target.roots, &self.wanted, sockets::closing(&self.control))?;
+            baseline::lasting_differences(&self.target.roots, &self.snapshot_scope, sockets::closing(&self.control))?;
         tally.left = found.residue.len() as u64;
         tally.shared = found.shared;
         for difference in found.residue {

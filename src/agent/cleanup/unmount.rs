@@ -29,7 +29,7 @@ mod limits {
 
     /// How long a busy mount is retried before it is detached lazily. It is usually kept busy by a process that is
     /// about to exit.
-    pub(super) const BUSY: Duration = Duration::from_millis(300);
+    pub(super) const BUSY_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
 /// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` that are not in
