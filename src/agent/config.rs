@@ -61,9 +61,9 @@ const ENDPOINTS: Form = Form::List {
     // `docker run --env-file` keeps quotes in a variable's value, so treat them as separators.
     between: &[',', '"', '\''],
     check: |list| match list.iter().find(|text| !is_endpoint(&as_url(text))) {
-        Some(wrong) => Err(with_bracket_hint(
-            format!("must hold endpoints of the form [http[s]://]host:port, not {wrong:?}"),
-            wrong,
+        Some(invalid) => Err(with_bracket_hint(
+            format!("must hold endpoints of the form [http[s]://]host:port, not {invalid:?}"),
+            invalid,
         )),
         None if list.is_empty() || list.len() > limits::ENDPOINTS_MAX => {
             Err(format!("must list 1 to {} endpoints", limits::ENDPOINTS_MAX))
@@ -79,19 +79,19 @@ const ID: Form = Form::Text(|text| {
     let form = "lower-case letters, digits and dashes, beginning with a letter and not ending with a dash";
     is_id(text).then_some(()).ok_or_else(|| format!("must be 1 to {} {form}, not {text:?}", limits::ID_MAX))
 });
-const CLEANS: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
-const OUTPUT: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
-const KEPT: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
+const PARALLEL_CLEANS: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
+const JOB_OUTPUT_BYTES: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
+const KEEP_OUTPUT_SECONDS: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
 const CGROUP: Form = Form::Word(&["auto", "off"]);
 const CONTAINMENT: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
 const ON_STOP: Form = Form::Word(&["leave", "finish"]);
-const FINISH: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
+const FINISH_SECONDS: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
 const PROCESSES: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
 const MEMORY: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
 const GROUPS: Form = Form::List {
     between: &[',', ' '],
-    check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(in_a_group)) {
-        Some(wrong) => Err(format!("must hold names or numbers of groups, not {wrong:?}")),
+    check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(is_group_name_char)) {
+        Some(invalid) => Err(format!("must hold names or numbers of groups, not {invalid:?}")),
         None if list.len() > limits::GROUPS_MAX => Err(format!("must list at most {} groups", limits::GROUPS_MAX)),
         None => Ok(()),
     },
@@ -133,13 +133,13 @@ remuda_daemon::settings! {
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of cleaning runs in progress at the same time. Additional runs are queued.
-        max_parallel_cleans: u32 = CLEANS, Unset::Default("4");
+        max_parallel_cleans: u32 = PARALLEL_CLEANS, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
         /// catch up. If there is no reader, the oldest output is dropped.
-        job_output_bytes: u64 = OUTPUT, Unset::Default("67108864");
+        job_output_bytes: u64 = JOB_OUTPUT_BYTES, Unset::Default("67108864");
         /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
         /// including the results of detached jobs, is limited to 16 times `job_output_bytes`.
-        keep_output_seconds: u64 = KEPT, Unset::Default("86400");
+        keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS, Unset::Default("86400");
         /// Whether to use cgroups. `auto` runs each job in its own cgroup if the host allows it, and `off` disables
         /// cgroups.
         cgroup: CgroupMode = CGROUP, Unset::Default("auto");
@@ -176,7 +176,7 @@ remuda_daemon::settings! {
         /// With `finish`, they accept no new jobs, finish their current jobs and are retired.
         on_stop: OnStop = ON_STOP, Unset::Default("leave");
         /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
-        finish_seconds: u64 = FINISH, Unset::Default("3600");
+        finish_seconds: u64 = FINISH_SECONDS, Unset::Default("3600");
         /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
         /// to this executable if that is missing.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -276,7 +276,7 @@ impl AgentConfig {
         let settings = SCHEMA.read(sources)?;
         let mut config: AgentConfig = settings.build()?;
         config.endpoints = config.endpoints.iter().map(|endpoint| as_url(endpoint)).collect();
-        settings.judge(config.rules())?;
+        settings.judge(config.rule_violations())?;
         Ok(config)
     }
 
@@ -286,9 +286,9 @@ impl AgentConfig {
         // On some clouds the full host name is too long for a label, so fall back to its first component.
         let host =
             [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));
-        let own = [("host", host), ("os", Some(std::env::consts::OS)), ("arch", Some(std::env::consts::ARCH))];
+        let defaults = [("host", host), ("os", Some(std::env::consts::OS)), ("arch", Some(std::env::consts::ARCH))];
         for worker in &mut self.workers {
-            for (key, value) in own {
+            for (key, value) in defaults {
                 if let Some(value) = value.filter(|_| worker.labels.len() < limits::LABELS_MAX) {
                     worker.labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
                 }
@@ -297,13 +297,13 @@ impl AgentConfig {
     }
 
     /// Returns `true` if a listener on this address must use TLS.
-    pub(crate) fn protects(&self, address: SocketAddr) -> bool {
+    pub(crate) fn requires_tls(&self, address: SocketAddr) -> bool {
         !address.ip().is_loopback() && !self.insecure
     }
 
     /// Returns `true` if the listener for job execution must use TLS.
-    pub(crate) fn protects_jobs(&self) -> bool {
-        self.protects(self.listen) || self.advertise.as_ref().is_some_and(|url| url.starts_with("https://"))
+    pub(crate) fn execution_requires_tls(&self) -> bool {
+        self.requires_tls(self.listen) || self.advertise.as_ref().is_some_and(|url| url.starts_with("https://"))
     }
 
     /// Returns the `host:port` at which lease holders can reach the execution service, which is listening on `bound`.
@@ -313,13 +313,13 @@ impl AgentConfig {
     }
 
     /// Checks the rules that the schema cannot express. Returns each violation as the offending key and a reason.
-    fn rules(&self) -> Vec<(String, String)> {
+    fn rule_violations(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
         let mut refuse = |key: &str, reason: String| found.push((key.to_owned(), reason));
         for (key, address) in [("listen", Some(self.listen)), ("admin", self.admin)] {
             // Without a CA, the replicas would send the jobs' secrets in plain text, which would defeat TLS on this
             // port.
-            if let Some(address) = address.filter(|address| self.protects(*address) && self.ca.is_none()) {
+            if let Some(address) = address.filter(|address| self.requires_tls(*address) && self.ca.is_none()) {
                 refuse(key, format!("{address} is not a loopback address: set `ca`, or `insecure = true`"));
             }
         }
@@ -335,22 +335,22 @@ impl AgentConfig {
         if self.workers.is_empty() || self.workers.len() > limits::WORKERS_MAX {
             refuse("workers", format!("must list 1 to {} workers", limits::WORKERS_MAX));
         }
-        if let Some(reason) = wrong_variable(&self.env) {
+        if let Some(reason) = find_env_error(&self.env) {
             refuse("env", reason);
         }
         let mut names = std::collections::BTreeSet::new();
         for (i, worker) in self.workers.iter().enumerate() {
-            for (field, map, most) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
-                let word = |value: &str| field == "annotations" || is_value(value);
-                let wrong = map.iter().find(|(key, value)| !is_key(key) || value.len() > most || !word(value));
-                if let Some((key, value)) = wrong {
+            for (field, map, max_len) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
+                let is_valid_value = |value: &str| field == "annotations" || is_value(value);
+                let invalid = map.iter().find(|(key, value)| !is_key(key) || value.len() > max_len || !is_valid_value(value));
+                if let Some((key, value)) = invalid {
                     refuse(
                         &format!("workers[{i}].{field}"),
                         format!("must hold pairs of the form [prefix/]name = value, not {key:?} = {value:?}"),
                     );
                 }
             }
-            if let Some(reason) = wrong_variable(&worker.env) {
+            if let Some(reason) = find_env_error(&worker.env) {
                 refuse(&format!("workers[{i}].env"), reason);
             }
             if !names.insert(&worker.name) {
@@ -362,7 +362,7 @@ impl AgentConfig {
 }
 
 /// Validates environment variables for jobs. Returns the first problem, or `None` if they are all valid.
-fn wrong_variable(env: &BTreeMap<String, String>) -> Option<String> {
+fn find_env_error(env: &BTreeMap<String, String>) -> Option<String> {
     env.iter().find_map(|(name, value)| match name {
         name if is_reserved_variable(name) => Some(format!("cannot set {name}: it is reserved for the agent")),
         name if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') => {
@@ -374,17 +374,17 @@ fn wrong_variable(env: &BTreeMap<String, String>) -> Option<String> {
 
 /// Environment variables that configure the `remuda` CLI. They are not reserved, because jobs may use the CLI
 /// themselves.
-const OF_COMMANDS: [&str; 5] =
+const CLI_VARIABLES: [&str; 5] =
     ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "REMUDA_OUTPUT", "REMUDA_LOG", "REMUDA_LOG_FORMAT"];
 
 /// Returns `true` if only the agent may set this environment variable for a job.
 pub fn is_reserved_variable(name: &str) -> bool {
-    name == "TMPDIR" || (name.starts_with("REMUDA_") && !OF_COMMANDS.contains(&name))
+    name == "TMPDIR" || (name.starts_with("REMUDA_") && !CLI_VARIABLES.contains(&name))
 }
 
 /// Returns `true` if the character is allowed in a group name.
-fn in_a_group(letter: char) -> bool {
-    !(letter == ':' || letter.is_whitespace() || letter.is_control())
+fn is_group_name_char(character: char) -> bool {
+    !(character == ':' || character.is_whitespace() || character.is_control())
 }
 
 /// Converts an endpoint to a URL, adding `http://` if it has no scheme.
@@ -394,9 +394,9 @@ fn as_url(endpoint: &str) -> String {
 
 fn is_endpoint(text: &str) -> bool {
     let uri = text.parse::<http::Uri>();
-    let speaks = |uri: &http::Uri| matches!(uri.scheme_str(), Some("http" | "https"));
+    let has_http_scheme = |uri: &http::Uri| matches!(uri.scheme_str(), Some("http" | "https"));
     // Reject a `#fingerprint` suffix like the one shown in leases. Only the agent may add it.
-    uri.is_ok_and(|uri| speaks(&uri) && uri.port_u16().is_some() && uri.path() == "/" && !text.contains('#'))
+    uri.is_ok_and(|uri| has_http_scheme(&uri) && uri.port_u16().is_some() && uri.path() == "/" && !text.contains('#'))
 }
 
 fn is_id(text: &str) -> bool {

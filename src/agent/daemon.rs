@@ -60,7 +60,7 @@ mod limits {
     use std::time::Duration;
 
     /// How long shutdown waits for open connections before it drops them.
-    pub(super) const SERVING_ENDS: Duration = Duration::from_secs(2);
+    pub(super) const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
     /// The grace period between SIGTERM and SIGKILL for jobs whose lease does not specify one.
     pub(super) const STOP_GRACE: Duration = Duration::from_secs(5);
     /// The time allowed, after the grace period, for a detached job that is ended at shutdown. Collecting its results
@@ -68,7 +68,7 @@ mod limits {
     pub(super) const RESULTS_DEADLINE: Duration = Duration::from_secs(40);
     /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
     /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
-    pub(super) const FRAME: u32 = 128 << 10;
+    pub(super) const MAX_FRAME_BYTES: u32 = 128 << 10;
     /// The HTTP/2 flow control windows per call and per connection, in bytes. Each holds several chunks of input.
     pub(super) const CALL_WINDOW: u32 = 2 << 20;
     pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
@@ -103,18 +103,18 @@ pub(crate) struct Agent {
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<()>,
     /// How long jobs have to finish at shutdown with `on_stop = "finish"`, or `None` with `leave`.
-    finishes: Option<Duration>,
+    finish_timeout: Option<Duration>,
 }
 
 impl Agent {
     pub(crate) async fn start(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Agent> {
-        let folder = Arc::new(StateFolder::open(&config.state_dir)?);
-        let identity = folder.identity()?;
-        let machine = folder.machine(&machine_id())?;
+        let state_dir = Arc::new(StateFolder::open(&config.state_dir)?);
+        let identity = state_dir.identity()?;
+        let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let (stop, closing, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let records = config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&folder, worker)?)));
+        let records = config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = configs_by_full_name(config, &records);
         let context = Arc::new(AgentContext {
@@ -129,20 +129,20 @@ impl Agent {
             watched_revision: watch::Sender::new(0),
             tasks,
             stop: stop.clone(),
-            folder,
+            folder: state_dir,
         });
         let live = watch::Sender::new(false);
         if let Some(address) = config.admin {
             let seen = live.subscribe();
             let ready = move || *seen.borrow();
-            let (door, _) = acceptor(&context.folder, config.protects(address), Protocol::Http)?;
+            let (door, _) = acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
             let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, stop.clone()).await;
             let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
             tracing::info!(%bound, "metrics served");
         }
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
-        let (door, certificate) = acceptor(&context.folder, config.protects_jobs(), Protocol::Grpc)?;
+        let (door, certificate) = acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
         let workers = Workers::start(records, context);
         let executions = Executions {
@@ -175,8 +175,8 @@ impl Agent {
             live,
             farewell: Farewell::default(),
         };
-        let finishes = (config.on_stop == OnStop::Finish).then(|| Duration::from_secs(config.finish_seconds));
-        Ok(Agent { host, workers, sessions, closing, stop, serving, finishes })
+        let finish_timeout = (config.on_stop == OnStop::Finish).then(|| Duration::from_secs(config.finish_seconds));
+        Ok(Agent { host, workers, sessions, closing, stop, serving, finish_timeout })
     }
 
     /// Runs the agent until `shutdown` or `orphaned` is cancelled, and then shuts it down.
@@ -186,21 +186,21 @@ impl Agent {
         orphaned: &CancellationToken,
         drain: bool,
     ) -> anyhow::Result<()> {
-        let collected = async {
+        let reap_orphans = async {
             if let Err(error) = orphans::reap_always().await {
                 tracing::error!(%error, "cannot reap jobs' orphaned processes any more: restart the agent");
             }
             std::future::pending().await
         };
-        let given_back = async {
+        let release_code_pages = async {
             code_pages::release_always().await;
             std::future::pending().await
         };
         let ended = tokio::select! {
-            never = collected => never,
-            never = given_back => never,
+            never = reap_orphans => never,
+            never = release_code_pages => never,
             kept = self.sessions.keep(&self.stop) => kept.context("the agent cannot continue without its state directory"),
-            () = self.until_ended(shutdown, orphaned, drain) => Ok(()),
+            () = self.wait_for_shutdown(shutdown, orphaned, drain) => Ok(()),
         };
         self.end().await;
         for roots in self.host.others("").unwrap_or_default() {
@@ -215,14 +215,14 @@ impl Agent {
     }
 
     /// Waits for a shutdown request, then finishes or ends jobs as configured while the session is still open.
-    async fn until_ended(&self, shutdown: &CancellationToken, orphaned: &CancellationToken, drain: bool) {
+    async fn wait_for_shutdown(&self, shutdown: &CancellationToken, orphaned: &CancellationToken, drain: bool) {
         tokio::select! {
             () = shutdown.cancelled() => tracing::info!(drain, "stopping: a signal asked for it"),
             () = orphaned.cancelled() => tracing::info!("stopping and ending all jobs: standard input was closed"),
         }
-        if let Some(within) = self.finishes {
+        if let Some(timeout) = self.finish_timeout {
             tokio::select! {
-                () = self.finish(within) => {}
+                () = self.finish(timeout) => {}
                 () = orphaned.cancelled() => {}
             }
         }
@@ -273,7 +273,7 @@ impl Agent {
         self.closing.cancel();
         self.stop.cancel();
         self.workers.stop().await;
-        if tokio::time::timeout(limits::SERVING_ENDS, &mut self.serving).await.is_err() {
+        if tokio::time::timeout(limits::SERVER_SHUTDOWN_TIMEOUT, &mut self.serving).await.is_err() {
             tracing::info!("closing connections that are still open");
             self.serving.abort();
         }
@@ -299,9 +299,9 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
 /// there.
-fn load_worker_record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
+fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
-    let record = match folder.worker(&worker.name)? {
+    let record = match state_dir.worker(&worker.name)? {
         Some(known) if known.pool == worker.pool => return Ok(known),
         Some(known) if known.facts.retired.is_none() => {
             let (name, pool, wanted) = (&worker.name, &known.pool, &worker.pool);
@@ -316,15 +316,15 @@ fn load_worker_record(folder: &StateFolder, worker: &WorkerConfig) -> anyhow::Re
         Some(_) | None => fresh,
     };
     // Save the record before registering the worker, so that its pool is still known after a crash.
-    folder.save_worker(&worker.name, &record)?;
+    state_dir.save_worker(&worker.name, &record)?;
     Ok(record)
 }
 
 /// Returns each worker's configuration, keyed by its full resource name.
 fn configs_by_full_name(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
-    let full = |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
+    let full_name = |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
-    both.map(|((_, record), worker)| (full(record, worker), worker.clone())).collect()
+    both.map(|((_, record), worker)| (full_name(record, worker), worker.clone())).collect()
 }
 
 /// Returns a callback that describes the current state of each worker, for the request that opens a session.
@@ -335,8 +335,8 @@ fn describe_workers(
     boot_id: String,
 ) -> Arc<dyn Fn() -> Vec<v1::SessionWorker> + Send + Sync> {
     Arc::new(move || {
-        let living = workers.handles().filter(|handle| handle.status().borrow().facts.retired.is_none());
-        let described = living.map(|handle| {
+        let active = workers.handles().filter(|handle| handle.status().borrow().facts.retired.is_none());
+        let described = active.map(|handle| {
             let facts = handle.status().borrow().facts.clone();
             let lost = host.roots(&handle.name).and_then(|roots| job_lost(&facts, &roots.lease(facts.epoch), &boot_id));
             let job = match lost {
@@ -376,11 +376,11 @@ fn create_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, r
 
 /// Returns the acceptor for a listener. If `secure` is set, it uses TLS with the agent's certificate, whose fingerprint
 /// is also returned.
-fn acceptor(folder: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
+fn acceptor(state_dir: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
     if !secure {
         return Ok((Door::default(), None));
     }
-    let (text, name) = (folder.certificate()?, Path::new("the agent's certificate"));
+    let (text, name) = (state_dir.certificate()?, Path::new("the agent's certificate"));
     Ok((Door::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
@@ -403,7 +403,7 @@ fn serve(
     let serving = tonic::transport::Server::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .http2_keepalive_interval(Some(Duration::from_secs(30)))
-        .max_frame_size(limits::FRAME)
+        .max_frame_size(limits::MAX_FRAME_BYTES)
         .initial_stream_window_size(limits::CALL_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
         .add_service(health)

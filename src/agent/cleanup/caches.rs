@@ -42,28 +42,28 @@ use crate::processes::{Control, StepError, Tally, log_and_continue};
 mod limits {
     /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper piece is treated
     /// as too large.
-    pub(super) const DEPTH: usize = 128;
+    pub(super) const MAX_DEPTH: usize = 128;
     /// The maximum number of entries in `.cache` that are evicted individually. With more entries, the whole directory
     /// is one piece.
-    pub(super) const PIECES: usize = 256;
+    pub(super) const MAX_PIECES: usize = 256;
     /// The maximum number of caches per worker, regardless of size. Every return reads one record per cache.
-    pub(super) const CACHES: usize = 256;
+    pub(super) const MAX_CACHES: usize = 256;
 }
 
 /// Moves the caches of all leases up to `run` back into the worker's store and trims the store to `max_bytes`.
 ///
 /// The `files` step calls this before it deletes the lease directories.
-pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
+pub(super) fn keep(roots: &Roots, run: u64, max_bytes: u64, tally: &mut Tally) {
     let store = caches::store(&roots.folder());
-    let mut kept = || -> io::Result<()> {
-        let is_open = most > 0 && !caches::are_possible(roots);
-        if is_open {
+    let mut keep_and_trim = || -> io::Result<()> {
+        let is_unprotected = max_bytes > 0 && !caches::are_possible(roots);
+        if is_unprotected {
             tally
                 .evidence
                 .note("cache-not-kept", "with this containment jobs could read the caches of others".to_owned());
         }
         // Caches built on a worker that was declared broken cannot be trusted.
-        if most == 0 || is_open || marker::declared(roots, run) != Declaration::Unspecified {
+        if max_bytes == 0 || is_unprotected || marker::declared(roots, run) != Declaration::Unspecified {
             return if store.exists() { caches::drop_all(roots) } else { Ok(()) };
         }
         for epoch in roots.epochs()?.into_iter().filter(|epoch| *epoch <= run) {
@@ -71,34 +71,34 @@ pub(super) fn keep(roots: &Roots, run: u64, most: u64, tally: &mut Tally) {
                 tally.evidence.note("cache-kept", name);
             }
         }
-        trim(&store, most)
+        trim(&store, max_bytes)
     };
-    if let Err(error) = kept() {
+    if let Err(error) = keep_and_trim() {
         tally.evidence.note("cache-not-kept", error.to_string());
     }
 }
 
 /// Evicts the least recently used pieces until the measured size of the store is at most `max_bytes`.
-fn trim(store: &Path, most: u64) -> io::Result<()> {
+fn trim(store: &Path, max_bytes: u64) -> io::Result<()> {
     let mut kept: Vec<_> = caches::kept_in(store).into_iter().map(|cache| (caches::record_of(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
-    let mut room = most;
+    let mut remaining_bytes = max_bytes;
     for (number, (record, cache)) in kept.into_iter().enumerate() {
         let mut pieces = caches::measured(&cache).pieces;
         pieces.retain(|piece| cache.join(&piece.path).symlink_metadata().is_ok());
         pieces.sort_by_key(|piece| std::cmp::Reverse(piece.used));
-        let is_spent = room == 0;
+        let is_budget_used = remaining_bytes == 0;
         for piece in pieces {
-            if piece.bytes <= room {
-                room -= piece.bytes;
+            if piece.bytes <= remaining_bytes {
+                remaining_bytes -= piece.bytes;
                 continue;
             }
             tracing::info!(cache = %cache.display(), piece = ?piece.path, piece.bytes, "evicting part of a cache that exceeds the pool's cache_bytes");
             caches::discard(store, &cache.join(&piece.path))?;
             // Evict all older pieces too, unless this piece exceeds the limit on its own.
-            room = if piece.bytes > most { room } else { 0 };
+            remaining_bytes = if piece.bytes > max_bytes { remaining_bytes } else { 0 };
         }
-        if is_spent || record.is_none() || number >= limits::CACHES {
+        if is_budget_used || record.is_none() || number >= limits::MAX_CACHES {
             caches::discard(store, &cache)?;
         }
     }
@@ -108,19 +108,19 @@ fn trim(store: &Path, most: u64) -> io::Result<()> {
 /// Measures a cache and syncs it to disk, unless it has been measured since its last lease. A job may take the cache
 /// concurrently.
 fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
-    let folder = caches::open(CWD, cache)?;
-    let place = PathBuf::from(open::proc_path(folder.as_fd()));
-    let Some(epoch) = caches::record_of(&place).map(|record| record.epoch) else { return Ok(()) };
-    if caches::measured(&place).epoch == epoch {
+    let directory = caches::open(CWD, cache)?;
+    let fd_path = PathBuf::from(open::proc_path(directory.as_fd()));
+    let Some(epoch) = caches::record_of(&fd_path).map(|record| record.epoch) else { return Ok(()) };
+    if caches::measured(&fd_path).epoch == epoch {
         return Ok(());
     }
     // Open all subdirectories first, because the next job moves them.
-    let parts = names(folder.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&folder, &*name).ok()?, name)));
+    let parts = names(directory.as_fd())?.into_iter().filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
         let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), names(part.as_fd())?);
-        let are_pieces = entries.len() <= limits::PIECES && entries.iter().all(|name| name.to_str().is_ok());
-        let groups: Vec<_> = match path == Path::new(SHARED) && are_pieces {
+        let evict_individually = entries.len() <= limits::MAX_PIECES && entries.iter().all(|name| name.to_str().is_ok());
+        let groups: Vec<_> = match path == Path::new(SHARED) && evict_individually {
             true => {
                 entries.into_iter().map(|name| (path.join(OsStr::from_bytes(name.to_bytes())), vec![name])).collect()
             }
@@ -128,38 +128,38 @@ fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
         };
         for (path, entries) in groups {
             let mut piece = Piece { path, bytes: 0, used: 0 };
-            entries.iter().try_for_each(|name| add(&mut piece, (part.as_fd(), name), 0, control))?;
+            entries.iter().try_for_each(|name| add_usage(&mut piece, (part.as_fd(), name), 0, control))?;
             pieces.push(piece);
         }
     }
-    rustix::fs::syncfs(&folder).map_err(io::Error::from)?;
-    Ok(record::write(&place.join(MEASURED), &Measured { epoch, pieces })?)
+    rustix::fs::syncfs(&directory).map_err(io::Error::from)?;
+    Ok(record::write(&fd_path.join(MEASURED), &Measured { epoch, pieces })?)
 }
 
 /// Adds the size and last use of a file or directory tree to `piece`. Entries that disappear during the scan are
 /// ignored.
-fn add(
+fn add_usage(
     piece: &mut Piece,
-    (above, name): (BorrowedFd<'_>, &std::ffi::CStr),
+    (parent, name): (BorrowedFd<'_>, &std::ffi::CStr),
     depth: usize,
     control: &Control,
 ) -> Result<(), StepError> {
-    let Ok(found) = rustix::fs::statat(above, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
-    let bytes = u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512);
-    if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
+    let Ok(stat) = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
+    let bytes = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
+    if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
         // Cargo and pnpm create hard links, so divide the size among the links.
         #[allow(clippy::useless_conversion, reason = "the number has 32 bits on some machines")]
-        let names = u64::from(found.st_nlink).max(1);
+        let names = u64::from(stat.st_nlink).max(1);
         piece.bytes = piece.bytes.saturating_add(bytes / names);
         // Use only the timestamps of files, because this scan itself updates the access times of directories.
-        piece.used = piece.used.max(found.st_atime).max(found.st_ctime);
+        piece.used = piece.used.max(stat.st_atime).max(stat.st_ctime);
         return Ok(());
     }
     control.check()?;
     piece.bytes = piece.bytes.saturating_add(bytes);
-    match caches::open(above, name).and_then(|folder| Ok((names(folder.as_fd())?, folder))) {
-        Ok((entries, folder)) if depth < limits::DEPTH => {
-            entries.iter().try_for_each(|name| add(piece, (folder.as_fd(), name), depth + 1, control))?;
+    match caches::open(parent, name).and_then(|directory| Ok((names(directory.as_fd())?, directory))) {
+        Ok((entries, directory)) if depth < limits::MAX_DEPTH => {
+            entries.iter().try_for_each(|name| add_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
         // A directory that cannot be measured could be any size, so treat it as too large.
@@ -182,7 +182,7 @@ fn empty_trash(store: &Path, mut walker: Walker<'_>) -> Result<(), StepError> {
 pub(super) fn make_room(
     host: &Host,
     control: &Control,
-    is_short: impl Fn() -> io::Result<bool>,
+    is_disk_low: impl Fn() -> io::Result<bool>,
 ) -> Result<(), StepError> {
     let (stores, walker) = (stores(host), || Walker::new(control, host.capabilities().openat2));
     for store in &stores {
@@ -191,7 +191,7 @@ pub(super) fn make_room(
     let kept = stores.iter().flat_map(|store| caches::kept_in(store).into_iter().map(move |cache| (store, cache)));
     let kept = kept.map(|(store, cache)| (caches::record_of(&cache).map(|record| record.used), store, cache));
     for (_, store, cache) in BTreeSet::from_iter(kept) {
-        if !is_short()? {
+        if !is_disk_low()? {
             break;
         }
         tracing::info!(cache = %cache.display(), "evicting a cache because disk space is low");
@@ -203,27 +203,27 @@ pub(super) fn make_room(
 
 /// A background task that measures and trims the caches of workers while jobs run.
 #[derive(Debug, Default)]
-pub(crate) struct Tending {
-    bounds: Mutex<BTreeMap<PathBuf, u64>>,
-    asked: Notify,
+pub(crate) struct CacheTrimmer {
+    pending_limits: Mutex<BTreeMap<PathBuf, u64>>,
+    wakeup: Notify,
 }
 
-impl Tending {
+impl CacheTrimmer {
     /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
-    pub(crate) fn request_trim(&self, roots: &Roots, most: u64) {
+    pub(crate) fn request_trim(&self, roots: &Roots, max_bytes: u64) {
         let store = caches::store(&roots.folder());
         if store.exists() {
-            self.bounds.lock().insert(store, most);
-            self.asked.notify_one();
+            self.pending_limits.lock().insert(store, max_bytes);
+            self.wakeup.notify_one();
         }
     }
 
     /// Processes trim requests until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.asked.notified()).await.is_some() {
+        while stop.run_until_cancelled(self.wakeup.notified()).await.is_some() {
             let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
-            let bounds = std::mem::take(&mut *self.bounds.lock());
-            match tokio::task::spawn_blocking(move || tend(&host, bounds, &control)).await {
+            let pending_limits = std::mem::take(&mut *self.pending_limits.lock());
+            match tokio::task::spawn_blocking(move || measure_and_trim(&host, pending_limits, &control)).await {
                 Ok(Ok(()) | Err(StepError::Cancelled)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot trim job caches; retrying after the next job")
@@ -236,25 +236,25 @@ impl Tending {
     }
 }
 
-fn tend(host: &Arc<Host>, mut bounds: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
+fn measure_and_trim(host: &Arc<Host>, mut pending_limits: BTreeMap<PathBuf, u64>, control: &Control) -> Result<(), StepError> {
     // A worker that was removed from the configuration is never cleaned again, so delete its caches here. All
     // configured workers are known by the time the first one is cleaned.
     match host.others("") {
         Ok(workers) => {
             let served: BTreeSet<_> = workers.iter().map(|roots| caches::store(&roots.folder())).collect();
-            bounds.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+            pending_limits.extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
         }
         Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
     }
-    for (store, most) in bounds {
-        for cache in caches::kept_in(&store).into_iter().filter(|_| most > 0) {
+    for (store, max_bytes) in pending_limits {
+        for cache in caches::kept_in(&store).into_iter().filter(|_| max_bytes > 0) {
             match measure(&cache, control) {
                 Err(StepError::Io(error)) => tracing::debug!(cache = %cache.display(), %error, "cannot measure a cache"),
                 measured => measured?,
             }
         }
-        log_and_continue(trim(&store, most).map_err(StepError::from), "trim a worker's caches", &store)?;
-        let walker = Walker::new(control, host.capabilities().openat2).resting();
+        log_and_continue(trim(&store, max_bytes).map_err(StepError::from), "trim a worker's caches", &store)?;
+        let walker = Walker::new(control, host.capabilities().openat2).throttled();
         log_and_continue(empty_trash(&store, walker), "delete discarded caches", &store)?;
     }
     Ok(())
@@ -282,7 +282,7 @@ mod tests {
     fn trimming_continues_after_one_workers_error() {
         let bench = Bench::plain(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = tend(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
+        let result = measure_and_trim(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
         assert!(!cache.exists(), "{result:?}");
     }
 

@@ -28,7 +28,7 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::walk::{Walker, is_low};
+use super::walk::{Walker, is_disk_space_low};
 use crate::failpoint;
 use crate::folders::attributes::FolderAttributes;
 use crate::folders::{aside, attributes};
@@ -42,11 +42,11 @@ mod limits {
     use std::time::Duration;
 
     /// How long a return waits for files to be deleted. The files of most jobs can be deleted within this time.
-    pub(super) const AT_ONCE: Duration = Duration::from_millis(100);
+    pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(100);
 }
 
 /// The entries that the agent itself creates in a worker's directory.
-const KNOWN: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
+const AGENT_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
 
 /// How long a return waits for the deletion of files that no job can access. If disk space is low, it always waits for
 /// all of them.
@@ -69,33 +69,33 @@ pub(crate) fn remove_leases(
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
-    for (folder, was) in baseline::noted_tops(roots, &[])? {
-        attributes::restore(&folder, &was, openat2, &mut tally.evidence).map_err(|error| named(&folder, error))?;
+    for (directory, original) in baseline::noted_tops(roots, &[])? {
+        attributes::restore(&directory, &original, openat2, &mut tally.evidence).map_err(|error| with_path(&directory, error))?;
     }
     let mut removal = Removal::begin(roots, run, (control, wait))?;
-    let strangers = |name: &CStr| !KNOWN.contains(&name.to_bytes());
-    removal.set_aside_of(None, &strangers, tally)?;
-    removal.set_aside_part("leases", tally)?;
+    let is_unexpected = |name: &CStr| !AGENT_ENTRIES.contains(&name.to_bytes());
+    removal.set_aside_matching(None, &is_unexpected, tally)?;
+    removal.set_aside_ended_leases("leases", tally)?;
     failpoint::hit("agent.files.after_aside");
-    removal.finish(Some("leases"), &strangers, tally)
+    removal.finish(Some("leases"), &is_unexpected, tally)
 }
 
 /// Removes the temporary directories of all leases up to `run`, and empties the pool's extra directories.
 pub(crate) fn remove_temporaries(
     roots: &Roots,
     run: u64,
-    folders: &[PathBuf],
-    given: &Stacks,
+    directories: &[PathBuf],
+    baseline_mounts: &Stacks,
     (control, wait): (&Control, Wait),
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let mut removal = Removal::begin(roots, run, (control, wait))?;
-    removal.set_aside_part("tmp", tally)?;
+    removal.set_aside_ended_leases("tmp", tally)?;
     removal.finish(Some("tmp"), &|_| false, tally)?;
-    let noted = baseline::noted_tops(roots, folders)?;
-    for folder in folders {
-        let was = noted.iter().find(|(noted, _)| noted == folder).map(|(_, was)| was);
-        empty_directory(roots, folder, was, given, control, tally)?;
+    let noted = baseline::noted_tops(roots, directories)?;
+    for directory in directories {
+        let original = noted.iter().find(|(noted, _)| noted == directory).map(|(_, original)| original);
+        empty_directory(roots, directory, original, baseline_mounts, control, tally)?;
     }
     Ok(())
 }
@@ -104,54 +104,54 @@ pub(crate) fn remove_temporaries(
 /// mounts are kept.
 fn empty_directory(
     roots: &Roots,
-    folder: &Path,
-    was: Option<&FolderAttributes>,
-    given: &Stacks,
+    directory: &Path,
+    original: Option<&FolderAttributes>,
+    baseline_mounts: &Stacks,
     control: &Control,
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
-    let mounted = mounts::at_or_below(&[folder.to_path_buf()])?;
-    let over: Vec<_> =
-        mounts::beyond(mounted.clone(), given).into_iter().filter(|mount| mount.point == folder).collect();
-    if !over.is_empty() {
+    let mounted = mounts::at_or_below(&[directory.to_path_buf()])?;
+    let covering_mounts: Vec<_> =
+        mounts::beyond(mounted.clone(), baseline_mounts).into_iter().filter(|mount| mount.point == directory).collect();
+    if !covering_mounts.is_empty() {
         // Something is mounted over the directory, so its visible contents do not belong to the worker.
-        tally.left += over.len() as u64;
-        tally.evidence.note("mount-over", mounts::shown(folder));
+        tally.left += covering_mounts.len() as u64;
+        tally.evidence.note("mount-over", mounts::shown(directory));
         return Ok(());
     }
-    let restore = |tally: &mut Tally| match was {
-        Some(was) => {
-            attributes::restore(folder, was, openat2, &mut tally.evidence).map_err(|error| named(folder, error))
+    let restore = |tally: &mut Tally| match original {
+        Some(original) => {
+            attributes::restore(directory, original, openat2, &mut tally.evidence).map_err(|error| with_path(directory, error))
         }
         None => Ok(()),
     };
     restore(tally)?;
-    let look = || open::open_folder(folder, openat2).map_err(|error| named(folder, error));
-    let Some(top) = look()? else { return Ok(()) };
-    let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != folder);
-    let kept: Vec<PathBuf> = below.filter(|point| given.contains_key(&mounts::shown(point))).collect();
-    let mut walker = Walker::new(control, openat2).keeping(kept.clone());
+    let open_top = || open::open_folder(directory, openat2).map_err(|error| with_path(directory, error));
+    let Some(top) = open_top()? else { return Ok(()) };
+    let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
+    let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
+    let mut walker = Walker::new(control, openat2).keeping_mounts(kept.clone());
     let walked = walker.empty(top);
     let left_inside = walker.left;
-    take_over(walker, tally);
+    add_to_tally(walker, tally);
     walked?;
     // Some attributes can be restored only when the directory is empty.
     restore(tally)?;
-    if let Some(top) = look()? {
-        let leads =
-            |name: &CStr| kept.iter().any(|point| point.starts_with(folder.join(OsStr::from_bytes(name.to_bytes()))));
+    if let Some(top) = open_top()? {
+        let contains_kept_mount =
+            |name: &CStr| kept.iter().any(|point| point.starts_with(directory.join(OsStr::from_bytes(name.to_bytes()))));
         let left = names(top.as_fd())?.iter().filter(|name| !leads(name)).count() as u64;
         tally.left += if left == 0 { left_inside } else { left };
     }
     Ok(())
 }
 
-fn named(folder: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", folder.display()))
+fn with_path(directory: &Path, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }
 
-fn take_over(walker: Walker<'_>, tally: &mut Tally) {
+fn add_to_tally(walker: Walker<'_>, tally: &mut Tally) {
     tally.evidence.merge(walker.evidence);
     tally.removed += walker.removed;
 }
@@ -173,52 +173,52 @@ impl<'a> Removal<'a> {
         let openat2 = roots.host().capabilities().openat2;
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
         let worker = open::open_folder(&roots.folder(), openat2)?.ok_or_else(missing)?;
-        let aside = part(worker.as_fd(), "aside", control, openat2)?;
+        let aside = open_subdirectory(worker.as_fd(), "aside", control, openat2)?;
         Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
     }
 
     /// Moves the entries of `leases` or `tmp` that this run must remove into `aside`.
-    fn set_aside_part(&mut self, name: &str, tally: &mut Tally) -> Result<(), StepError> {
-        let folder = part(self.worker.as_fd(), name, self.control, self.openat2)?;
+    fn set_aside_ended_leases(&mut self, name: &str, tally: &mut Tally) -> Result<(), StepError> {
+        let directory = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
-        self.set_aside_of(Some(folder.as_fd()), &|name| is_due(name, run), tally)
+        self.set_aside_matching(Some(directory.as_fd()), &|name| is_due(name, run), tally)
     }
 
-    fn set_aside_of(
+    fn set_aside_matching(
         &mut self,
-        folder: Option<BorrowedFd<'_>>,
+        directory: Option<BorrowedFd<'_>>,
         is_due: &dyn Fn(&CStr) -> bool,
         tally: &mut Tally,
     ) -> Result<(), StepError> {
-        let folder = folder.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
-        for name in names(folder.as_fd())?.iter().filter(|name| is_due(name)) {
+        let directory = directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
+        for name in names(directory.as_fd())?.iter().filter(|name| is_due(name)) {
             self.control.check()?;
-            if let Err(error) = self.set_aside(folder.as_fd(), name, tally) {
+            if let Err(error) = self.set_aside(directory.as_fd(), name, tally) {
                 tally.evidence.note("not-moved-aside", format!("{} ({error})", name.to_bytes().escape_ascii()));
                 let mut walker = Walker::new(self.control, self.openat2);
-                let removed = walker.remove_entry(folder.as_fd(), name);
-                take_over(walker, tally);
+                let removed = walker.remove_entry(directory.as_fd(), name);
+                add_to_tally(walker, tally);
                 removed?;
             }
         }
         Ok(())
     }
 
-    fn set_aside(&mut self, folder: BorrowedFd<'_>, name: &CStr, tally: &mut Tally) -> Result<(), Errno> {
-        let mut helped = false;
+    fn set_aside(&mut self, directory: BorrowedFd<'_>, name: &CStr, tally: &mut Tally) -> Result<(), Errno> {
+        let mut fixed_permissions = false;
         loop {
             self.moved += 1;
-            let there = format!("{}-{}", self.run, self.moved);
-            match rustix::fs::renameat_with(folder, name, &self.aside, &there, RenameFlags::NOREPLACE) {
+            let new_name = format!("{}-{}", self.run, self.moved);
+            match rustix::fs::renameat_with(directory, name, &self.aside, &new_name, RenameFlags::NOREPLACE) {
                 Ok(()) | Err(Errno::NOENT) => return Ok(()),
                 // An interrupted run has used this name. Try the next number.
                 Err(Errno::EXIST) => {}
-                Err(Errno::PERM | Errno::ACCESS) if !helped => {
-                    helped = true;
+                Err(Errno::PERM | Errno::ACCESS) if !fixed_permissions => {
+                    fixed_permissions = true;
                     let mut walker = Walker::new(self.control, self.openat2);
-                    walker.help(folder, name);
+                    walker.make_removable(directory, name);
                     // Moving a directory updates its `..` entry, so the directory itself must be writable too.
-                    walker.help_inside(folder, name);
+                    walker.make_subdirectory_accessible(directory, name);
                     tally.evidence.merge(walker.evidence);
                 }
                 Err(error) => return Err(error),
@@ -233,35 +233,35 @@ impl<'a> Removal<'a> {
     fn finish(
         &mut self,
         name: Option<&str>,
-        strangers: &dyn Fn(&CStr) -> bool,
+        is_unexpected: &dyn Fn(&CStr) -> bool,
         tally: &mut Tally,
     ) -> Result<(), StepError> {
         let host = self.roots.host();
-        let top = part(self.worker.as_fd(), "aside", self.control, self.openat2)?;
+        let top = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let found = names(top.as_fd())?;
         aside::close(host, &self.roots.aside(), top.as_fd(), &found)?;
-        let may_wait = found.iter().all(|name| aside::is_closed(host, top.as_fd(), name));
-        let time = match if may_wait && !is_low(&top) { self.wait } else { Wait::ForAll } {
+        let can_defer = found.iter().all(|name| aside::is_closed(host, top.as_fd(), name));
+        let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { Wait::ForAll } {
             Wait::ForAll => self.control.left(),
-            Wait::Briefly => limits::AT_ONCE.min(self.control.left()),
+            Wait::Briefly => limits::BRIEF_WAIT.min(self.control.left()),
             Wait::ForNone => Duration::ZERO,
         };
         let control = Control::new(time, self.control.token());
         let mut walker = Walker::new(&control, self.openat2);
         let walked = walker.empty(top);
-        take_over(walker, tally);
-        let waits = may_wait && matches!(walked, Err(StepError::TimedOut));
-        if !waits {
+        add_to_tally(walker, tally);
+        let is_deferred = can_defer && matches!(walked, Err(StepError::TimedOut));
+        if !is_deferred {
             walked?;
         }
-        let fresh = part(self.worker.as_fd(), "aside", self.control, self.openat2)?;
+        let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let (later, left): (Vec<_>, Vec<_>) =
-            names(fresh.as_fd())?.into_iter().partition(|name| waits && aside::is_closed(host, fresh.as_fd(), name));
+            names(fresh.as_fd())?.into_iter().partition(|name| is_deferred && aside::is_closed(host, fresh.as_fd(), name));
         tally.evidence.count("deleted-later", later.len() as u64);
         let mut left = left.len();
-        left += names(self.worker.as_fd())?.iter().filter(|name| strangers(name)).count();
+        left += names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
         if let Some(name) = name {
-            let fresh = part(self.worker.as_fd(), name, self.control, self.openat2)?;
+            let fresh = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
             left += names(fresh.as_fd())?.iter().filter(|name| is_due(name, self.run)).count();
         }
         tally.left += left as u64;
@@ -278,11 +278,11 @@ fn is_due(name: &CStr, run: u64) -> bool {
 
 /// Opens one of the agent's subdirectories in the worker's directory. Creates it if it is missing, replacing any other
 /// file of that name.
-fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) -> Result<OwnedFd, StepError> {
+fn open_subdirectory(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) -> Result<OwnedFd, StepError> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     for _ in 0..3 {
         match rustix::fs::openat(worker, name, flags, Mode::empty()) {
-            Ok(folder) => return Ok(folder),
+            Ok(directory) => return Ok(directory),
             Err(Errno::NOENT) => match rustix::fs::mkdirat(worker, name, Mode::RWXU) {
                 Ok(()) | Err(Errno::EXIST) => {}
                 Err(error) => return Err(io::Error::from(error).into()),
@@ -293,7 +293,7 @@ fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) ->
             },
             Err(Errno::ACCESS) => {
                 let name = CString::new(name).map_err(io::Error::other)?;
-                Walker::new(control, openat2).help_inside(worker, &name);
+                Walker::new(control, openat2).make_subdirectory_accessible(worker, &name);
             }
             Err(error) => return Err(io::Error::from(error).into()),
         }
@@ -302,9 +302,9 @@ fn part(worker: BorrowedFd<'_>, name: &str, control: &Control, openat2: bool) ->
 }
 
 /// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.
-pub(super) fn names(folder: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
+pub(super) fn names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
     let mut found = Vec::new();
-    for entry in rustix::fs::Dir::read_from(folder)? {
+    for entry in rustix::fs::Dir::read_from(directory)? {
         let name = entry?.file_name().to_owned();
         if !matches!(name.to_bytes(), b"." | b"..") {
             found.push(name);

@@ -13,9 +13,9 @@ use rustix::fs::FileType;
 
 mod limits {
     /// The number of innermost directories that are kept open. This is far below the usual limit of 1024 descriptors.
-    pub(super) const OPEN: usize = 32;
+    pub(super) const MAX_OPEN_DIRECTORIES: usize = 32;
     /// The maximum number of unremovable entries per directory that are named in the evidence.
-    pub(super) const NAMED: usize = 8;
+    pub(super) const MAX_REPORTED_ENTRIES: usize = 8;
 }
 
 /// One directory on the walker's stack.
@@ -23,7 +23,7 @@ pub(super) struct Level {
     /// The directory's name in its parent. Empty for the top directory.
     pub(super) name: CString,
     /// The directory's descriptor, or `None` if it was closed to save descriptors.
-    pub(super) folder: Option<OwnedFd>,
+    pub(super) directory: Option<OwnedFd>,
     pub(super) identity: (u64, u64),
     /// The entries still to process, as inode, name and file type. They are taken from the end.
     pub(super) batch: Vec<(u64, CString, FileType)>,
@@ -54,10 +54,10 @@ pub(super) struct Pass {
 }
 
 impl Level {
-    pub(super) fn new(name: CString, folder: OwnedFd, identity: (u64, u64)) -> Self {
+    pub(super) fn new(name: CString, directory: OwnedFd, identity: (u64, u64)) -> Self {
         Self {
             name,
-            folder: Some(folder),
+            directory: Some(directory),
             identity,
             batch: Vec::new(),
             pass: Pass::default(),
@@ -75,13 +75,13 @@ impl Level {
 
     pub(super) fn stuck(&mut self, name: CString, reason: String) {
         self.pass.stuck_count += 1;
-        if self.pass.stuck.len() < limits::NAMED {
+        if self.pass.stuck.len() < limits::MAX_REPORTED_ENTRIES {
             self.pass.stuck.push((name, reason));
         }
     }
 
-    pub(super) fn reopened(&mut self, folder: OwnedFd) {
-        self.folder = Some(folder);
+    pub(super) fn reopened(&mut self, directory: OwnedFd) {
+        self.directory = Some(directory);
         self.batch.clear();
         self.pass = Pass::default();
     }
@@ -91,10 +91,10 @@ impl Level {
 /// open.
 pub(super) fn push(stack: &mut Vec<Level>, level: Level) {
     stack.push(level);
-    if let Some(index) = stack.len().checked_sub(limits::OPEN + 1)
+    if let Some(index) = stack.len().checked_sub(limits::MAX_OPEN_DIRECTORIES + 1)
         && index > 0
     {
-        stack[index].folder = None;
+        stack[index].directory = None;
         stack[index].batch = Vec::new();
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //!
-//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::BYTES`] bytes are read.
+//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::MAX_MARKER_BYTES`] bytes are read.
 //! * An invalid claim never fails a step.
 
 use std::fs;
@@ -33,7 +33,7 @@ const RESUMED: &str = "resumed";
 mod limits {
     /// The number of bytes read from a marker file: enough for the longest keyword and a newline, and to detect extra
     /// content.
-    pub(super) const BYTES: u64 = 32;
+    pub(super) const MAX_MARKER_BYTES: u64 = 32;
 }
 
 /// A job's declaration about its worker, with the epoch of the job's lease.
@@ -47,7 +47,7 @@ impl Claim {
     /// Saves the claim in a directory that cleaning does not remove. Returns `false` if the write fails, for example on
     /// a full disk.
     pub(super) fn keep(&self, roots: &Roots) -> bool {
-        let written = record::write(&note(roots), self);
+        let written = record::write(&claim_path(roots), self);
         if let Err(error) = &written {
             tracing::warn!(worker = roots.worker(), %error, "cannot save a job's declaration about its worker");
         }
@@ -59,13 +59,13 @@ impl Claim {
 /// claim.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
-pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
+pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
     if let Some(claim) = find(roots, run) {
         return (!claim.keep(roots)).then_some(claim);
     }
-    let later = |noted: &Claim| roots.epochs().unwrap_or_default().iter().any(|epoch| noted.epoch < *epoch);
-    if saved_claim(roots).is_some_and(|noted| later(&noted))
-        && let Err(error) = fs::remove_file(note(roots))
+    let has_later_lease = |saved: &Claim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
+    if saved_claim(roots).is_some_and(|saved| has_later_lease(&saved))
+        && let Err(error) = fs::remove_file(claim_path(roots))
     {
         tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's declaration about its worker");
     }
@@ -75,9 +75,9 @@ pub(super) fn note_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
 /// Returns the claim of the newest lease up to `run` that made one, ignoring leases from before the worker was last
 /// resumed.
 fn find(roots: &Roots, run: u64) -> Option<Claim> {
-    let over = saved_claim(roots).filter(|noted| noted.word == RESUMED).map_or(0, |noted| noted.epoch);
+    let resumed_epoch = saved_claim(roots).filter(|saved| saved.word == RESUMED).map_or(0, |saved| saved.epoch);
     let epochs = roots.epochs().unwrap_or_default();
-    let claims = epochs.into_iter().rev().filter(|epoch| over < *epoch && *epoch <= run);
+    let claims = epochs.into_iter().rev().filter(|epoch| resumed_epoch < *epoch && *epoch <= run);
     let mut claims = claims.filter_map(|epoch| Some(Claim { epoch, word: read_marker(&roots.lease(epoch))? }));
     claims.next()
 }
@@ -86,8 +86,8 @@ fn find(roots: &Roots, run: u64) -> Option<Claim> {
 /// run saved.
 pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let claim = find(roots, run).or_else(|| saved_claim(roots).filter(|noted| noted.epoch >= newest));
-    claim.and_then(|claim| meant(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
+    let claim = find(roots, run).or_else(|| saved_claim(roots).filter(|saved| saved.epoch >= newest));
+    claim.and_then(|claim| parse_declaration(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
 /// Discards all earlier declarations after an operator has resumed the worker.
@@ -95,39 +95,39 @@ pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
 pub(crate) fn forget(roots: &Roots) {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let epoch = saved_claim(roots).map_or(newest, |noted| noted.epoch.max(newest));
+    let epoch = saved_claim(roots).map_or(newest, |saved| saved.epoch.max(newest));
     if epoch > 0 {
         Claim { epoch, word: RESUMED.to_owned() }.keep(roots);
     }
 }
 
 fn saved_claim(roots: &Roots) -> Option<Claim> {
-    record::read(&note(roots)).ok().flatten()
+    record::read(&claim_path(roots)).ok().flatten()
 }
 
-fn note(roots: &Roots) -> PathBuf {
+fn claim_path(roots: &Roots) -> PathBuf {
     roots.kept().join("declared.json")
 }
 
 /// Returns the contents of a lease's marker file, or `None` if the file is missing or is not a valid declaration.
 fn read_marker(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
-    let folder = open::open_folder(&lease.work(), openat2).ok().flatten()?;
-    let file = marker(folder.as_fd(), openat2)?;
+    let directory = open::open_folder(&lease.work(), openat2).ok().flatten()?;
+    let file = open_marker(directory.as_fd(), openat2)?;
     let mut bytes = Vec::new();
-    File::from(file).take(limits::BYTES).read_to_end(&mut bytes).ok()?;
-    meant(&bytes)?;
+    File::from(file).take(limits::MAX_MARKER_BYTES).read_to_end(&mut bytes).ok()?;
+    parse_declaration(&bytes)?;
     String::from_utf8(bytes).ok()
 }
 
 /// Opens the marker file for reading if it is a regular file. Opening a FIFO would block, and opening a device can have
 /// side effects.
-fn marker(folder: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
+fn open_marker(directory: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = if openat2 {
-        open::open_beneath(folder, OUTCOME, flags)
+        open::open_beneath(directory, OUTCOME, flags)
     } else {
-        rustix::fs::openat(folder, OUTCOME, flags, Mode::empty())
+        rustix::fs::openat(directory, OUTCOME, flags, Mode::empty())
     };
     let handle = handle.ok()?;
     let status = rustix::fs::fstat(&handle).ok()?;
@@ -138,7 +138,7 @@ fn marker(folder: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
 }
 
 /// Parses a marker file, which must contain `broken` or `do_not_reuse` and optional surrounding whitespace.
-fn meant(bytes: &[u8]) -> Option<Declaration> {
+fn parse_declaration(bytes: &[u8]) -> Option<Declaration> {
     match bytes.trim_ascii() {
         b"broken" => Some(Declaration::Broken),
         b"do_not_reuse" => Some(Declaration::DoNotReuse),

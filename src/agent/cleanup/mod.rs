@@ -61,8 +61,8 @@ mod limits {
     use std::time::Duration;
 
     /// The default timeouts of a step and of a whole run, used when the plan does not specify them.
-    pub(super) const STEP: Duration = Duration::from_secs(10);
-    pub(super) const RUN: Duration = Duration::from_secs(300);
+    pub(super) const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(10);
+    pub(super) const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_secs(300);
 }
 
 /// The reason why a cleaning run produced no receipt.
@@ -107,7 +107,7 @@ pub(crate) async fn run_with(
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
     let running = tokio::task::spawn_blocking(move || {
-        runtime.block_on(run_here((&plan, templates.as_deref()), &target, &cancel))
+        runtime.block_on(run_blocking((&plan, templates.as_deref()), &target, &cancel))
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
@@ -117,12 +117,12 @@ pub(crate) async fn run_with(
 }
 
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
-async fn run_here(
+async fn run_blocking(
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     cancel: &CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     match target.roots.epochs() {
         Ok(epochs) => {
             if let Some(epoch) = epochs.last().copied().filter(|epoch| *epoch > target.run) {
@@ -140,7 +140,7 @@ async fn run_here(
             return Err(CleaningError::Unreadable);
         }
     }
-    let deadline = begun + duration_or(plan.timeout.as_ref(), limits::RUN);
+    let deadline = started + duration_or(plan.timeout.as_ref(), limits::DEFAULT_RUN_TIMEOUT);
     let (mut steps, mut shared) = run_steps((plan, templates), target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
@@ -149,7 +149,7 @@ async fn run_here(
     let check = health::Check::begin(plan, target);
     let probes = match failed.clone() {
         None => check.probes(cancel).await,
-        Some(failed) => not_probed(plan, &failed),
+        Some(failed) => skipped_probes(plan, &failed),
     };
     if cancel.is_cancelled() {
         return Err(CleaningError::Cancelled);
@@ -157,7 +157,7 @@ async fn run_here(
     failpoint::hit("agent.clean.after_probes");
     // Compare after the probes, because probes run commands that can leave things behind.
     if failed.is_none() {
-        shared |= compare(plan, target, &mut steps, cancel);
+        shared |= compare_with_baseline(plan, target, &mut steps, cancel);
         if cancel.is_cancelled() {
             return Err(CleaningError::Cancelled);
         }
@@ -171,7 +171,7 @@ async fn run_here(
         steps,
         measures,
         probes,
-        took: Some(to_wire(begun.elapsed())),
+        took: Some(to_wire(started.elapsed())),
         missing_capabilities: target.roots.host().capabilities().shortfalls(),
         declared: marker::declared(&target.roots, target.run).into(),
         shared_residue: shared,
@@ -182,8 +182,8 @@ async fn run_here(
 async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let (host, control) =
         (Arc::clone(target.roots.host()), Control::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
-    let least = later::FreeDisk::of(plan);
-    let made = tokio::task::spawn_blocking(move || later::make_room(&host, least, &control)).await;
+    let min_free = later::MinFreeDisk::of(plan);
+    let made = tokio::task::spawn_blocking(move || later::make_room(&host, min_free, &control)).await;
     if let Ok(Err(error)) = made {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }
@@ -201,21 +201,21 @@ async fn run_steps(
     let (mut failed, mut shared): (Option<&str>, bool) = (None, false);
     // After a job that ran in its own namespaces, the `ipc` and `sockets` steps have too little work to justify extra
     // threads.
-    let is_little = Reach::since_clean(&target.roots).is_ok_and(|reach| reach == Reach::Nothing);
+    let has_little_work = Reach::since_clean(&target.roots).is_ok_and(|reach| reach == Reach::Nothing);
     for stage in stages::stages(&plan.steps) {
-        let beside = stage.len() > 1 && !is_little;
+        let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
             let (mut failed, mut ended) = (failed, Vec::with_capacity(lane.len()));
-            for place in lane {
-                let planned = &plan.steps[place];
+            for index in lane {
+                let planned = &plan.steps[index];
                 let step = match failed {
-                    None => step::run_step((planned, beside), (plan, templates), target, deadline, cancel).await,
+                    None => step::run_step((planned, concurrent), (plan, templates), target, deadline, cancel).await,
                     Some(failed) => step::FinishedStep { result: skipped(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {
                     failed = failed.or(Some(&planned.name));
                 }
-                ended.push((place, step));
+                ended.push((index, step));
             }
             ended
         });
@@ -223,12 +223,12 @@ async fn run_steps(
         if cancel.is_cancelled() {
             return Err(CleaningError::Cancelled);
         }
-        for (place, step) in ended.into_iter().flatten() {
+        for (index, step) in ended.into_iter().flatten() {
             if step.result.outcome() != Outcome::Done {
-                failed = failed.or(Some(&plan.steps[place].name));
+                failed = failed.or(Some(&plan.steps[index].name));
             }
             shared |= step.shared;
-            results[place] = Some(step.result);
+            results[index] = Some(step.result);
         }
     }
     Ok((results.into_iter().flatten().collect(), shared))
@@ -249,16 +249,16 @@ fn skipped(name: &str, failed: &str) -> StepResult {
 ///
 /// The leftovers are listed in that step's evidence. Returns `true` if another worker of this agent may be responsible
 /// for some of them.
-fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
+fn compare_with_baseline(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cancel: &CancellationToken) -> bool {
     let Some(last) = steps.last_mut() else { return false };
-    let (roots, named) = (&target.roots, extra_directories(plan, target));
-    let (coverage, wanted) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
-    let control = Control::new(limits::STEP, cancel);
-    let look = || {
+    let (roots, configured) = (&target.roots, extra_directories(plan, target));
+    let (coverage, scope) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
+    let control = Control::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
+    let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
-        let folders = folders::real(&named, roots).unwrap_or_else(|_| named.clone());
-        let again = sockets::closing(&control);
-        let residue = baseline::compare_and_accept(roots, target.run, &folders, (coverage, &wanted), again)?;
+        let folders = folders::real(&configured, roots).unwrap_or_else(|_| configured.clone());
+        let should_retry = sockets::wait_for_close(&control);
+        let residue = baseline::compare_and_accept(roots, target.run, &folders, (coverage, &scope), should_retry)?;
         if residue.count == 0 {
             reach::forget(roots, plan)?;
             links::forget(roots, plan)?;
@@ -266,7 +266,7 @@ fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cance
         }
         Ok::<_, StepError>(residue)
     };
-    let (text, shared) = match look() {
+    let (text, shared) = match find_residue() {
         Ok(residue) if residue.count == 0 => return residue.shared,
         Ok(residue) => {
             last.left += residue.count;
@@ -282,7 +282,7 @@ fn compare(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult], cance
 }
 
 /// Returns a "skipped" result for each probe, for use after the step named `failed` has failed.
-fn not_probed(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
+fn skipped_probes(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
     plan.probes.iter().map(|planned| health::skipped(&planned.name, &format!("{failed} failed"))).collect()
 }
 

@@ -28,35 +28,35 @@ use crate::processes::{Control, StepError, Tally};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
 /// private copies of them.
-const HIDDEN: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
+const PRIVATE_LOCATIONS: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
 /// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
 /// commands, mail and crash reports.
 ///
 /// Directories that an operator has opened to all users, such as a shared cache, are not listed. The pool decides about
 /// those by configuring them as extra or guarded directories.
-const SHARED: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
+const SHARED_LOCATIONS: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
 /// Removes the files that the worker's user owns in shared locations. Does nothing if jobs run as the agent's user.
 ///
 /// The pool's extra `directories` may lie inside these locations. They have already been emptied and are kept.
 pub(super) fn remove_owned(
     roots: &Roots,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
     control: &Control,
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let Some(uid) = roots.uid() else { return Ok(()) };
-    let reached = Reach::since_clean(roots)? != Reach::Nothing;
-    let kept: Vec<&Path> = folders.iter().map(PathBuf::as_path).chain([roots.host().state()]).collect();
+    let had_host_access = Reach::since_clean(roots)? != Reach::Nothing;
+    let kept: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([roots.host().state()]).collect();
     let sweep = Sweep { uid, kept, openat2: roots.host().capabilities().openat2, control };
-    let hidden = HIDDEN.into_iter().filter(|_| reached);
-    for place in hidden.chain(SHARED) {
+    let hidden = PRIVATE_LOCATIONS.into_iter().filter(|_| had_host_access);
+    for location in hidden.chain(SHARED_LOCATIONS) {
         // A symlink at one of these paths, such as /var/mail to /var/spool/mail, was made by the operator and is safe
         // to follow.
-        let Ok(place) = fs::canonicalize(place) else { continue };
-        sweep.remove_in(&place, tally)?;
+        let Ok(location) = fs::canonicalize(location) else { continue };
+        sweep.remove_in(&location, tally)?;
     }
-    if reached { ipc::remove_objects(uid, control, tally) } else { Ok(()) }
+    if had_host_access { ipc::remove_objects(uid, control, tally) } else { Ok(()) }
 }
 
 /// A scan of shared locations that removes one user's files.
@@ -69,45 +69,45 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    fn remove_in(&self, place: &Path, tally: &mut Tally) -> Result<(), StepError> {
-        let Some(top) = open::open_folder(place, self.openat2)? else { return Ok(()) };
+    fn remove_in(&self, location: &Path, tally: &mut Tally) -> Result<(), StepError> {
+        let Some(top) = open::open_folder(location, self.openat2)? else { return Ok(()) };
         // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
         // limit.
-        let mut to_see: Vec<Vec<CString>> = vec![Vec::new()];
-        while let Some(way) = to_see.pop() {
+        let mut pending: Vec<Vec<CString>> = vec![Vec::new()];
+        while let Some(components) = pending.pop() {
             self.control.check()?;
-            let Some(folder) = follow(top.as_fd(), &way)? else { continue };
-            for name in super::files::names(folder.as_fd())? {
-                let status = match rustix::fs::statat(&folder, &name, AtFlags::SYMLINK_NOFOLLOW) {
+            let Some(directory) = open_descendant(top.as_fd(), &components)? else { continue };
+            for name in super::files::names(directory.as_fd())? {
+                let status = match rustix::fs::statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
                     Ok(status) => status,
                     Err(Errno::NOENT) => continue,
                     Err(error) => return Err(io::Error::from(error).into()),
                 };
-                let parts = way.iter().chain([&name]).map(|part| OsStr::from_bytes(part.to_bytes()));
-                let path = parts.fold(place.to_path_buf(), |path, part| path.join(part));
-                let leads = self.kept.iter().any(|kept| kept.starts_with(&path));
-                let is_folder = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
+                let parts = components.iter().chain([&name]).map(|part| OsStr::from_bytes(part.to_bytes()));
+                let path = parts.fold(location.to_path_buf(), |path, part| path.join(part));
+                let contains_kept = self.kept.iter().any(|kept| kept.starts_with(&path));
+                let is_directory = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
                 if self.kept.contains(&path.as_path()) {
                     continue;
                 }
-                if status.st_uid == self.uid && !leads {
-                    self.remove(folder.as_fd(), &name, &path, tally)?;
-                } else if is_folder && (leads || status.st_mode & 0o001 != 0) {
+                if status.st_uid == self.uid && !contains_kept {
+                    self.remove(directory.as_fd(), &name, &path, tally)?;
+                } else if is_directory && (contains_kept || status.st_mode & 0o001 != 0) {
                     // The worker's user cannot have created files below a directory that other users may not enter.
-                    to_see.push(way.iter().cloned().chain([name]).collect());
+                    pending.push(components.iter().cloned().chain([name]).collect());
                 }
             }
         }
         Ok(())
     }
 
-    fn remove(&self, folder: BorrowedFd<'_>, name: &CStr, path: &Path, tally: &mut Tally) -> Result<(), StepError> {
+    fn remove(&self, directory: BorrowedFd<'_>, name: &CStr, path: &Path, tally: &mut Tally) -> Result<(), StepError> {
         let mut walker = Walker::new(self.control, self.openat2);
-        let walked = walker.remove_entry(folder, name);
+        let walked = walker.remove_entry(directory, name);
         tally.evidence.merge(walker.evidence);
         tally.removed += walker.removed;
         walked?;
-        let gone = matches!(rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT));
+        let gone = matches!(rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT));
         tally.evidence.note(if gone { "owned-removed" } else { "owned-left" }, mounts::shown(path));
         tally.left += u64::from(!gone);
         Ok(())
@@ -116,13 +116,13 @@ impl Sweep<'_> {
 
 /// Opens the directory at `components` below `top`. Returns `None` if it is no longer an accessible directory on the
 /// same mount.
-fn follow(top: BorrowedFd<'_>, way: &[CString]) -> io::Result<Option<OwnedFd>> {
+fn open_descendant(top: BorrowedFd<'_>, components: &[CString]) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut here = rustix::fs::openat(top, c".", flags, Mode::empty())?;
-    let mount = open::mount_of(here.as_fd())?;
-    for name in way {
-        here = match rustix::fs::openat(&here, name, flags, Mode::empty()) {
-            Ok(folder) => folder,
+    let mut current = rustix::fs::openat(top, c".", flags, Mode::empty())?;
+    let mount = open::mount_of(current.as_fd())?;
+    for name in components {
+        current = match rustix::fs::openat(&current, name, flags, Mode::empty()) {
+            Ok(directory) => directory,
             // The directory was removed or replaced.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
             // The directory is on another user's file system, which even the agent may not access.
@@ -131,5 +131,5 @@ fn follow(top: BorrowedFd<'_>, way: &[CString]) -> io::Result<Option<OwnedFd>> {
         };
     }
     // A different mount is its owner's responsibility.
-    Ok((open::mount_of(here.as_fd())? == mount).then_some(here))
+    Ok((open::mount_of(current.as_fd())? == mount).then_some(current))
 }

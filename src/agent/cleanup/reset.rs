@@ -39,12 +39,12 @@ pub(super) async fn reset(
 ) -> (Result<(), StepError>, Tally) {
     let Some(webhook) = &step.webhook else { return command(step, plan, target, control).await };
     let mut tally = Tally { left: 1, ..Tally::default() };
-    let asked = tokio::select! {
-        asked = post(&webhook.url, target) => asked,
+    let response = tokio::select! {
+        response = post(&webhook.url, target) => response,
         () = tokio::time::sleep(control.left()) => return (control.check().and(Err(StepError::TimedOut)), tally),
         () = control.token().cancelled() => return (Err(StepError::Cancelled), tally),
     };
-    match asked {
+    match response {
         Ok((true, line)) => {
             tally.left = 0;
             tally.evidence.note("answer", line);
@@ -64,8 +64,8 @@ pub(super) async fn command(
     control: &Control,
 ) -> (Result<(), StepError>, Tally) {
     let mut tally = Tally { left: 1, ..Tally::default() };
-    let folders: Vec<String> = match folders::allowed(&plan.folders, &target.roots) {
-        Ok(folders) => folders.iter().map(|path| path.display().to_string()).collect(),
+    let directories: Vec<String> = match folders::allowed(&plan.folders, &target.roots) {
+        Ok(directories) => directories.iter().map(|path| path.display().to_string()).collect(),
         Err(error) => return (Err(error.into()), tally),
     };
     let lease = match last_lease(target) {
@@ -76,7 +76,7 @@ pub(super) async fn command(
         ("REMUDA_RUN", target.run.to_string()),
         ("REMUDA_LEASE", lease.to_string()),
         ("REMUDA_JOB", target.job.clone()),
-        ("REMUDA_FOLDERS", folders.join(":")),
+        ("REMUDA_FOLDERS", directories.join(":")),
     ];
     let mut env = target.roots.variables();
     env.extend(run.map(|(name, value)| (name.to_owned(), value)));
@@ -86,7 +86,7 @@ pub(super) async fn command(
     };
     tally.evidence.count("left-behind", ran.removed);
     tally.removed = ran.removed;
-    let ended = match ran.status {
+    let result = match ran.status {
         Some(status) if status.success() => {
             tally.left = ran.left;
             Ok(())
@@ -103,7 +103,7 @@ pub(super) async fn command(
     if !ran.output.is_empty() {
         tally.evidence.note("output", ran.output);
     }
-    (ended, tally)
+    (result, tally)
 }
 
 /// Returns the epoch of the newest lease that this run cleans up, or zero if no lease directory remains.
@@ -113,10 +113,10 @@ fn last_lease(target: &Target) -> io::Result<u64> {
 
 /// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.
 async fn post(url: &str, target: &Target) -> io::Result<(bool, String)> {
-    let wrong = |words: &str| io::Error::new(io::ErrorKind::InvalidInput, words.to_owned());
-    let uri: Uri = url.parse().map_err(|_| wrong("not a URL"))?;
+    let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
+    let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
-    let host = host.ok_or_else(|| wrong("not of the form http://host"))?;
+    let host = host.ok_or_else(|| invalid_url("not of the form http://host"))?;
     let (worker, run) = (target.roots.worker(), target.run);
     let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease(target)? })?;
     let headers = format!(

@@ -18,27 +18,27 @@ mod limits {
     use std::time::Duration;
 
     /// How long to wait for the kernel to close the sockets of a killed process.
-    pub(super) const CLOSING: Duration = Duration::from_millis(500);
+    pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 }
 
 /// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
 pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut backoff = Backoff::new();
-    let mut most = 0;
+    let mut peak_count = 0;
     loop {
         control.check()?;
         let mut found = listeners::all()?;
         found.retain(|listener| listener.uid == Some(uid));
-        most = most.max(found.len() as u64);
+        peak_count = peak_count.max(found.len() as u64);
         tally.left = found.len() as u64;
-        tally.removed = most - tally.left;
+        tally.removed = peak_count - tally.left;
         if found.is_empty() {
             tally.evidence.count("closed", tally.removed);
             return Ok(());
         }
         let holders = listeners::holders(&found.iter().map(|listener| listener.inode).collect())?;
-        let over = begun.elapsed() >= limits::CLOSING;
+        let timed_out = started.elapsed() >= limits::CLOSE_TIMEOUT;
         for listener in &found {
             let held = holders.get(&listener.inode).map(Vec::as_slice).unwrap_or_default();
             for holder in held {
@@ -46,12 +46,12 @@ pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tall
                     kill(scope, holder, "user", &mut tally.evidence)?;
                 }
             }
-            if over {
+            if timed_out {
                 let names: Vec<String> = held.iter().map(process::Process::shown).collect();
                 tally.evidence.note("socket-left", format!("{} held by {}", listener.shown, names.join(", ")));
             }
         }
-        if over {
+        if timed_out {
             return Ok(());
         }
         backoff.wait(control)?;
@@ -61,7 +61,7 @@ pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tall
 /// Verifies that no process in `scope` is alive, which implies that their sockets are closed.
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
-pub(super) fn none_in_use(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+pub(super) fn verify_no_processes(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
     let mut backoff = Backoff::new();
     loop {
         control.check()?;
@@ -79,13 +79,13 @@ pub(super) fn none_in_use(scope: &Scope, control: &Control, tally: &mut Tally) -
 
 /// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
 /// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
-pub(super) fn closing(control: &Control) -> impl FnMut() -> Result<bool, StepError> {
-    let (until, mut backoff) = (Instant::now() + limits::CLOSING, Backoff::new());
+pub(super) fn wait_for_close(control: &Control) -> impl FnMut() -> Result<bool, StepError> {
+    let (until, mut backoff) = (Instant::now() + limits::CLOSE_TIMEOUT, Backoff::new());
     move || {
-        let waits = Instant::now() < until;
-        if waits {
+        let should_retry = Instant::now() < until;
+        if should_retry {
             backoff.wait(control)?;
         }
-        Ok(waits)
+        Ok(should_retry)
     }
 }

@@ -46,17 +46,17 @@ pub(super) fn stages(steps: &[Step]) -> Vec<Stage> {
     let mut stages = Vec::new();
     let mut next = 0;
     while next < steps.len() {
-        let together = steps[next..].iter().take_while(|step| lane(step.kind()).is_some()).count().max(1);
-        stages.push(lanes(steps, next..next + together));
-        next += together;
+        let stage_len = steps[next..].iter().take_while(|step| lane(step.kind()).is_some()).count().max(1);
+        stages.push(lanes(steps, next..next + stage_len));
+        next += stage_len;
     }
     stages
 }
 
-fn lanes(steps: &[Step], places: Range<usize>) -> Stage {
+fn lanes(steps: &[Step], indices: Range<usize>) -> Stage {
     let mut lanes = vec![Vec::new(); 3];
-    for place in places {
-        lanes[lane(steps[place].kind()).unwrap_or(0)].push(place);
+    for index in indices {
+        lanes[lane(steps[index].kind()).unwrap_or(0)].push(index);
     }
     lanes.retain(|lane| !lane.is_empty());
     lanes
@@ -66,12 +66,12 @@ fn lanes(steps: &[Step], places: Range<usize>) -> Stage {
 mod tests {
     use super::*;
 
-    fn of(kinds: &[Kind]) -> Vec<Stage> {
+    fn stages_of(kinds: &[Kind]) -> Vec<Stage> {
         stages(&kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>())
     }
 
     #[test]
-    fn only_what_does_not_meet_runs_side_by_side() {
+    fn only_independent_steps_run_concurrently() {
         let ends = [Kind::Stop, Kind::Strays, Kind::Mounts];
         let removes = [Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
         let whole = [&ends[..], &removes, &[Kind::Hook, Kind::Baseline]].concat();
@@ -83,11 +83,11 @@ mod tests {
             vec![vec![7]],
             vec![vec![8]],
         ];
-        assert_eq!(of(&whole), expected);
+        assert_eq!(stages_of(&whole), expected);
         assert_eq!(
-            of(&[Kind::Ipc, Kind::Stop, Kind::Temp, Kind::Ipc, Kind::Files]),
+            stages_of(&[Kind::Ipc, Kind::Stop, Kind::Temp, Kind::Ipc, Kind::Files]),
             [vec![vec![0]], vec![vec![1]], vec![vec![2, 4], vec![3]]]
         );
-        assert!(of(&[]).is_empty());
+        assert!(stages_of(&[]).is_empty());
     }
 }

@@ -25,7 +25,7 @@ use crate::supervisor::commands;
 use crate::{failpoint, folders, processes};
 
 /// The delay between two attempts of a step.
-const BETWEEN_TRIES: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The inputs of a step that performs blocking I/O.
 #[derive(Clone)]
@@ -53,50 +53,50 @@ pub(super) struct FinishedStep {
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
 pub(super) async fn run_step(
-    (step, beside): (&Step, bool),
+    (step, concurrent): (&Step, bool),
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     deadline: Instant,
     cancel: &CancellationToken,
 ) -> FinishedStep {
-    let begun = Instant::now();
-    let given = crate::processes::duration_or(step.timeout.as_ref(), limits::STEP);
-    let bounds = || Control::new(given.min(deadline.saturating_duration_since(Instant::now())), cancel);
-    let mut sum = match step.kind() {
+    let started = Instant::now();
+    let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
+    let new_control = || Control::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
+    let mut total = match step.kind() {
         // The step's own timeout starts afterwards, so large results cannot make it fail.
         Kind::Stop => collect_results(plan, target, deadline, cancel).await,
         _ => Tally::default(),
     };
-    let mut control = bounds();
-    let tried_anew = |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
+    let mut control = new_control();
+    let retries_after_timeout = |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
-        let (ended, tally) = attempt((step, beside), (plan, templates), target, &control).await;
-        sum.evidence.merge(tally.evidence);
-        sum.removed += tally.removed;
-        sum.left = tally.left;
-        sum.shared |= tally.shared;
+        let (ended, tally) = attempt((step, concurrent), (plan, templates), target, &control).await;
+        total.evidence.merge(tally.evidence);
+        total.removed += tally.removed;
+        total.left = tally.left;
+        total.shared |= tally.shared;
         match ended {
-            Ok(()) if sum.left == 0 => break Outcome::Done,
-            Err(StepError::TimedOut) if tried_anew(tries) => sum.evidence.count("timed-out", 1),
+            Ok(()) if total.left == 0 => break Outcome::Done,
+            Err(StepError::TimedOut) if retries_after_timeout(tries) => total.evidence.count("timed-out", 1),
             Err(StepError::TimedOut) => break Outcome::TimedOut,
             Err(StepError::Cancelled) => break Outcome::Failed,
-            Err(StepError::Io(error)) => sum.evidence.note("error", error.to_string()),
+            Err(StepError::Io(error)) => total.evidence.note("error", error.to_string()),
             Ok(()) => {}
         }
         if tries > step.retries {
             break Outcome::Failed;
         }
         tokio::select! {
-            () = tokio::time::sleep(BETWEEN_TRIES) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
             () = cancel.cancelled() => break Outcome::Failed,
         }
         if step.kind() == Kind::Reset {
-            control = bounds();
+            control = new_control();
         }
     };
-    let took = begun.elapsed();
+    let took = started.elapsed();
     tracing::debug!(
         worker = target.roots.worker(),
         run = target.run,
@@ -104,8 +104,8 @@ pub(super) async fn run_step(
         ?outcome,
         tries,
         ?took,
-        removed = sum.removed,
-        left = sum.left,
+        removed = total.removed,
+        left = total.left,
         "step ended"
     );
     let result = StepResult {
@@ -114,11 +114,11 @@ pub(super) async fn run_step(
         observed: outcome == Outcome::Done,
         took: Some(crate::processes::to_wire(took)),
         tries,
-        evidence: sum.evidence.text(),
-        removed: sum.removed,
-        left: sum.left,
+        evidence: total.evidence.text(),
+        removed: total.removed,
+        left: total.left,
     };
-    FinishedStep { result, shared: sum.shared }
+    FinishedStep { result, shared: total.shared }
 }
 
 /// Collects the results of the worker's last job, if it was a detached job whose results have not been collected yet.
@@ -127,12 +127,12 @@ async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant
     let mut leases =
         epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
     let Some(lease) = leases.find(|lease| results::wanted(lease).is_some()) else { return Tally::default() };
-    let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::STEP);
+    let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
     results::collect(&lease, grace, deadline, cancel).await
 }
 
 async fn attempt(
-    (step, beside): (&Step, bool),
+    (step, concurrent): (&Step, bool),
     (plan, templates): (&CleaningPlan, Option<&Templates>),
     target: &Target,
     control: &Control,
@@ -150,16 +150,16 @@ async fn attempt(
             if reset.is_err() || tally.left > 0 {
                 return (reset, tally);
             }
-            let (wiped, rest) = BlockingStep::new(Kind::Reset, plan, target, control).carry_out(beside).await;
+            let (wiped, rest) = BlockingStep::new(Kind::Reset, plan, target, control).execute(concurrent).await;
             failpoint::hit("agent.clean.after_reset");
             tally.evidence.merge(rest.evidence);
             (wiped, Tally { removed: tally.removed + rest.removed, left: rest.left, ..tally })
         }
         Ok(Kind::Root) if let Some(templates) = templates => {
             let mut tally = Tally::default();
-            let checked = templates.check(&target.roots, control).await.map(|words| {
-                tally.left = words.is_err().into();
-                tally.evidence.say(words.unwrap_or_else(|why| why));
+            let checked = templates.check(&target.roots, control).await.map(|verdict| {
+                tally.left = verdict.is_err().into();
+                tally.evidence.say(verdict.unwrap_or_else(|why| why));
             });
             (checked, tally)
         }
@@ -169,38 +169,38 @@ async fn attempt(
             tally.left = 1;
             (Ok(()), tally)
         }
-        Ok(kind) => BlockingStep::new(kind, plan, target, control).carry_out(beside).await,
+        Ok(kind) => BlockingStep::new(kind, plan, target, control).execute(concurrent).await,
     }
 }
 
 impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &Control) -> Self {
-        let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::STEP);
-        let (folders, wanted) = (plan.folders.clone(), SnapshotScope::by(plan));
+        let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
+        let (folders, snapshot_scope) = (plan.folders.clone(), SnapshotScope::by(plan));
         let wait = match () {
-            () if wanted.bounds_growth() => files::Wait::ForAll,
+            () if snapshot_scope.bounds_growth() => files::Wait::ForAll,
             () if plan.root.is_some() => files::Wait::ForNone,
             () => files::Wait::Briefly,
         };
-        let wanted = wanted.of_kind(kind);
+        let snapshot_scope = snapshot_scope.of_kind(kind);
         Self {
             target: target.clone(),
             kind,
             grace,
             folders,
-            wanted,
+            snapshot_scope,
             wait,
             cache_bytes: plan.cache_bytes,
             control: control.clone(),
         }
     }
 
-    async fn carry_out(self, beside: bool) -> (Result<(), StepError>, Tally) {
+    async fn execute(self, concurrent: bool) -> (Result<(), StepError>, Tally) {
         let work = move || {
             let mut tally = Tally::default();
             (self.perform(&mut tally), tally)
         };
-        if !beside {
+        if !concurrent {
             return work();
         }
         let worked = tokio::task::spawn_blocking(work);
@@ -235,13 +235,13 @@ impl BlockingStep {
             }
             Kind::Mounts => {
                 failpoint::hit("agent.clean.before_mounts");
-                let given = baseline::given_mounts(roots, &folders)?;
-                unmount::unmount_leftovers(roots, &folders, &given, &self.control, tally)?;
+                let baseline_mounts = baseline::given_mounts(roots, &folders)?;
+                unmount::unmount_leftovers(roots, &folders, &baseline_mounts, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_mounts");
             }
             Kind::Files => {
                 failpoint::hit("agent.clean.before_files");
-                let claim = marker::note_before_removal(roots, run);
+                let claim = marker::save_before_removal(roots, run);
                 caches::keep(roots, run, self.cache_bytes, tally);
                 commands::keep(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
@@ -253,8 +253,8 @@ impl BlockingStep {
             }
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
-                let given = baseline::given_mounts(roots, &folders)?;
-                files::remove_temporaries(roots, run, &folders, &given, (&self.control, self.wait), tally)?;
+                let baseline_mounts = baseline::given_mounts(roots, &folders)?;
+                files::remove_temporaries(roots, run, &folders, &baseline_mounts, (&self.control, self.wait), tally)?;
                 owned::remove_owned(roots, &folders, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
@@ -271,10 +271,10 @@ impl BlockingStep {
                 match (roots.uid(), Reach::since_clean(roots)?) {
                     // This also skips sockets that were passed to another user's process, which could have created them
                     // itself.
-                    (_, Reach::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED),
+                    (_, Reach::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES),
                     (Some(uid), _) => sockets::close(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
-                        sockets::none_in_use(&scope, &self.control, tally)?;
+                        sockets::verify_no_processes(&scope, &self.control, tally)?;
                     }
                     (None, _) => self.count_differences(tally)?,
                 }
@@ -301,7 +301,7 @@ impl BlockingStep {
     /// finish closing things.
     fn count_differences(&self, tally: &mut Tally) -> Result<(), StepError> {
         let (found, _) =
-            baseline::lasting_differences(&self.target.roots, &self.snapshot_scope, sockets::closing(&self.control))?;
+            baseline::lasting_differences(&self.target.roots, &self.snapshot_scope, sockets::wait_for_close(&self.control))?;
         tally.left = found.residue.len() as u64;
         tally.shared = found.shared;
         for difference in found.residue {

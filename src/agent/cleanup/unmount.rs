@@ -36,18 +36,18 @@ mod limits {
 /// `baseline_mounts`.
 pub(crate) fn unmount_leftovers(
     roots: &Roots,
-    folders: &[PathBuf],
-    given: &Stacks,
+    directories: &[PathBuf],
+    baseline_mounts: &Stacks,
     control: &Control,
     tally: &mut Tally,
 ) -> Result<(), StepError> {
     let own = [roots.folder()];
-    let look = || {
-        let mut found = mounts::beyond(mounts::at_or_below(folders)?, given);
+    let find_mounts = || {
+        let mut found = mounts::beyond(mounts::at_or_below(directories)?, baseline_mounts);
         found.extend(mounts::below(&own)?);
         Ok(found)
     };
-    unmount_all(look, "unmounted", control, tally)
+    unmount_all(find_mounts, "unmounted", control, tally)
 }
 
 /// Unmounts anything that hides the worker's directories, so that later steps see their real contents.
@@ -68,8 +68,8 @@ pub(crate) fn uncover(roots: &Roots, control: &Control, tally: &mut Tally) -> Re
 }
 
 fn unmount_all(
-    look: impl Fn() -> io::Result<Vec<Mount>>,
-    word: &str,
+    find_mounts: impl Fn() -> io::Result<Vec<Mount>>,
+    evidence_key: &str,
     control: &Control,
     tally: &mut Tally,
 ) -> Result<(), StepError> {
@@ -77,33 +77,33 @@ fn unmount_all(
     let mut backoff = Backoff::new();
     loop {
         control.check()?;
-        let found = look()?;
+        let found = find_mounts()?;
         tally.left = found.len() as u64;
         if found.is_empty() {
             return Ok(());
         }
         for mount in &found {
             let shown = mounts::shown(&mount.point);
-            match rustix::mount::unmount(&mount.point, flags(since.elapsed())) {
+            match rustix::mount::unmount(&mount.point, unmount_flags(since.elapsed())) {
                 Ok(()) => {
                     tally.removed += 1;
-                    tally.evidence.note(word, shown);
+                    tally.evidence.note(evidence_key, shown);
                 }
                 // The mount is busy, has disappeared with its parent, or is hidden by another mount. The next iteration
                 // checks again.
                 Err(Errno::BUSY | Errno::INVAL | Errno::NOENT) => {}
-                Err(error) => return Err(not_unmounted(&shown, error).into()),
+                Err(error) => return Err(unmount_error(&shown, error).into()),
             }
         }
         backoff.wait(control)?;
     }
 }
 
-fn not_unmounted(shown: &str, error: Errno) -> io::Error {
+fn unmount_error(shown: &str, error: Errno) -> io::Error {
     let error = io::Error::from(error);
     io::Error::new(error.kind(), format!("mount left at {shown}: {error}"))
 }
 
-fn flags(waited: Duration) -> UnmountFlags {
-    if waited < limits::BUSY { UnmountFlags::NOFOLLOW } else { UnmountFlags::NOFOLLOW | UnmountFlags::DETACH }
+fn unmount_flags(waited: Duration) -> UnmountFlags {
+    if waited < limits::BUSY_TIMEOUT { UnmountFlags::NOFOLLOW } else { UnmountFlags::NOFOLLOW | UnmountFlags::DETACH }
 }

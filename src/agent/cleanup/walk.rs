@@ -37,31 +37,31 @@ mod limits {
     use std::time::Duration;
 
     /// The size of the buffer for reading directory entries, in bytes. It holds about 2,000 names.
-    pub(super) const BATCH: usize = 64 << 10;
+    pub(super) const READ_BUFFER_BYTES: usize = 64 << 10;
     /// The number of entries that are sorted together before they are removed. This takes at most a megabyte per open
     /// directory.
-    pub(super) const SORTED: usize = 10_000;
+    pub(super) const SORT_BATCH_ENTRIES: usize = 10_000;
     /// The maximum number of passes over a directory that keeps gaining entries while it is being emptied.
-    pub(super) const PASSES: u32 = 1000;
+    pub(super) const MAX_PASSES: u32 = 1000;
     /// The delay after a pass that removed nothing because a process refilled the directory. It makes the passes last
     /// long enough for an exiting process to finish.
-    pub(super) const OUTRUN: Duration = Duration::from_millis(2);
+    pub(super) const REFILL_DELAY: Duration = Duration::from_millis(2);
     /// The work and sleep periods of a throttled walk. It uses a fifth of a CPU, in slices too short to delay a sync
     /// noticeably.
-    pub(super) const AWAKE: Duration = Duration::from_millis(5);
-    pub(super) const REST: Duration = Duration::from_millis(20);
+    pub(super) const THROTTLE_WORK_PERIOD: Duration = Duration::from_millis(5);
+    pub(super) const THROTTLE_SLEEP_PERIOD: Duration = Duration::from_millis(20);
     /// A disk counts as low when less than one part in this many of its blocks or inodes is free. Set-aside files may
     /// then take up more space than is left for the next job.
-    pub(super) const FREE: u64 = 5;
+    pub(super) const LOW_DISK_DIVISOR: u64 = 5;
 }
 
 /// Returns `true` if the directory's file system is low on free blocks or inodes.
-pub(super) fn is_low(folder: impl AsFd) -> bool {
+pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
     // Like `df`, count the space reserved for root as neither free nor used.
-    let little = |free: u64, used: u64| free.saturating_mul(limits::FREE) < free.saturating_add(used);
-    rustix::fs::fstatvfs(folder).is_ok_and(|disk| {
-        little(disk.f_bavail, disk.f_blocks.saturating_sub(disk.f_bfree))
-            || little(disk.f_favail, disk.f_files.saturating_sub(disk.f_ffree))
+    let is_below_threshold = |free: u64, used: u64| free.saturating_mul(limits::LOW_DISK_DIVISOR) < free.saturating_add(used);
+    rustix::fs::fstatvfs(directory).is_ok_and(|disk| {
+        is_below_threshold(disk.f_bavail, disk.f_blocks.saturating_sub(disk.f_bfree))
+            || is_below_threshold(disk.f_favail, disk.f_files.saturating_sub(disk.f_ffree))
     })
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Walker<'a> {
     /// The mount points to keep. Their parent directories are kept too.
     kept: Vec<PathBuf>,
     /// The time of the last sleep, or `None` if the walker is not throttled.
-    awake: Option<Instant>,
+    working_since: Option<Instant>,
 }
 
 /// The result of trying to remove one directory entry.
@@ -92,7 +92,7 @@ enum EntryOutcome {
 impl<'a> Walker<'a> {
     /// Creates an unthrottled walker.
     pub(crate) fn new(control: &'a Control, openat2: bool) -> Self {
-        let buffer = vec![MaybeUninit::uninit(); limits::BATCH];
+        let buffer = vec![MaybeUninit::uninit(); limits::READ_BUFFER_BYTES];
         Self {
             control,
             openat2,
@@ -101,35 +101,35 @@ impl<'a> Walker<'a> {
             left: 0,
             buffer,
             kept: Vec::new(),
-            awake: None,
+            working_since: None,
         }
     }
 
     /// Makes the walker keep these mount points without counting them as leftovers.
-    pub(crate) fn keeping(self, kept: Vec<PathBuf>) -> Self {
+    pub(crate) fn keeping_mounts(self, kept: Vec<PathBuf>) -> Self {
         Self { kept, ..self }
     }
 
     /// Makes the walker sleep regularly to leave CPU time and disk bandwidth to jobs, unless disk space is low.
-    pub(crate) fn resting(self) -> Self {
-        Self { awake: Some(Instant::now()), ..self }
+    pub(crate) fn throttled(self) -> Self {
+        Self { working_since: Some(Instant::now()), ..self }
     }
 
-    fn rest(&mut self, folder: BorrowedFd<'_>) -> Result<(), StepError> {
-        if self.awake.is_some_and(|since| since.elapsed() >= limits::AWAKE) {
-            if !is_low(folder) {
-                self.control.pause(limits::REST)?;
+    fn throttle(&mut self, directory: BorrowedFd<'_>) -> Result<(), StepError> {
+        if self.working_since.is_some_and(|since| since.elapsed() >= limits::THROTTLE_WORK_PERIOD) {
+            if !is_disk_space_low(directory) {
+                self.control.pause(limits::THROTTLE_SLEEP_PERIOD)?;
             }
-            self.awake = Some(Instant::now());
+            self.working_since = Some(Instant::now());
         }
         Ok(())
     }
 
     /// Returns `true` if the entry is a mount point that must be kept.
-    fn is_kept(&self, folder: BorrowedFd<'_>, name: &CStr) -> bool {
+    fn is_kept(&self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
         !self.kept.is_empty()
-            && std::fs::read_link(proc_path(folder))
-                .is_ok_and(|folder| self.kept.contains(&folder.join(OsStr::from_bytes(name.to_bytes()))))
+            && std::fs::read_link(proc_path(directory))
+                .is_ok_and(|directory| self.kept.contains(&directory.join(OsStr::from_bytes(name.to_bytes()))))
     }
 
     /// Removes all entries of `top`, but not `top` itself.
@@ -145,18 +145,18 @@ impl<'a> Walker<'a> {
             match self.next_entry(level)? {
                 Some((name, kind)) => {
                     failpoint::hit("agent.files.unlink");
-                    let folder = level.folder.as_ref().expect("the innermost folder is open");
-                    self.rest(folder.as_fd())?;
-                    match self.remove(folder.as_fd(), &name, kind) {
+                    let directory = level.directory.as_ref().expect("the innermost folder is open");
+                    self.throttle(directory.as_fd())?;
+                    match self.remove(directory.as_fd(), &name, kind) {
                         EntryOutcome::Gone => {
                             level.pass.removed += 1;
                             self.removed += 1;
                         }
-                        EntryOutcome::Stuck(_) if self.is_kept(folder.as_fd(), &name) => drop(level.kept.insert(name)),
+                        EntryOutcome::Stuck(_) if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
                         EntryOutcome::Stuck(reason) => level.stuck(name, reason),
-                        EntryOutcome::Enter if self.is_kept(folder.as_fd(), &name) => drop(level.kept.insert(name)),
-                        EntryOutcome::Enter => match self.enter(folder.as_fd(), &name, mount) {
-                            Ok((folder, identity)) => push(&mut stack, Level::new(name, folder, identity)),
+                        EntryOutcome::Enter if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
+                        EntryOutcome::Enter => match self.enter(directory.as_fd(), &name, mount) {
+                            Ok((directory, identity)) => push(&mut stack, Level::new(name, directory, identity)),
                             Err(reason) => level.stuck(name, reason),
                         },
                     }
@@ -164,7 +164,7 @@ impl<'a> Walker<'a> {
                 None if stack.len() == 1 => {
                     if let Some(top) = stack.pop() {
                         self.left += top.left();
-                        self.settle(top);
+                        self.report_stuck_entries(top);
                     }
                 }
                 None => self.leave(&mut stack)?,
@@ -183,24 +183,24 @@ impl<'a> Walker<'a> {
                 }
                 return Ok(Some((name, kind)));
             }
-            let folder = level.folder.as_ref().expect("the innermost folder is open").as_fd();
+            let directory = level.directory.as_ref().expect("the innermost folder is open").as_fd();
             if !level.pass.ended {
-                while !level.pass.ended && level.batch.len() < limits::SORTED {
-                    level.pass.ended = !self.read_batch(folder, &mut level.batch)?;
+                while !level.pass.ended && level.batch.len() < limits::SORT_BATCH_ENTRIES {
+                    level.pass.ended = !self.read_batch(directory, &mut level.batch)?;
                 }
                 // Directories list their entries in hash order. Sort by inode so that entries that are adjacent on disk
                 // are removed together.
                 level.batch.sort_unstable_by_key(|(inode, ..)| std::cmp::Reverse(*inode));
                 continue;
             }
-            if (level.pass.removed == 0 && !level.pass.refilled) || level.passes >= limits::PASSES {
+            if (level.pass.removed == 0 && !level.pass.refilled) || level.passes >= limits::MAX_PASSES {
                 return Ok(None);
             }
             if level.pass.removed == 0 {
-                self.control.pause(limits::OUTRUN)?;
+                self.control.pause(limits::REFILL_DELAY)?;
             }
             self.control.check()?;
-            rustix::fs::seek(folder, SeekFrom::Start(0)).map_err(io::Error::from)?;
+            rustix::fs::seek(directory, SeekFrom::Start(0)).map_err(io::Error::from)?;
             level.pass = Pass::default();
             level.passes += 1;
         }
@@ -209,10 +209,10 @@ impl<'a> Walker<'a> {
     /// Appends one buffer of entries to `batch`. Returns `false` at the end of the directory.
     fn read_batch(
         &mut self,
-        folder: BorrowedFd<'_>,
+        directory: BorrowedFd<'_>,
         batch: &mut Vec<(u64, CString, FileType)>,
     ) -> Result<bool, StepError> {
-        let mut entries = RawDir::new(folder, &mut self.buffer);
+        let mut entries = RawDir::new(directory, &mut self.buffer);
         while let Some(entry) = entries.next() {
             match entry {
                 Ok(entry) if matches!(entry.file_name().to_bytes(), b"." | b"..") => {}
@@ -229,21 +229,21 @@ impl<'a> Walker<'a> {
     }
 
     /// Tries to remove one entry. Returns [`EntryOutcome::Enter`] if it is a non-empty directory.
-    fn remove(&mut self, folder: BorrowedFd<'_>, name: &CStr, kind: FileType) -> EntryOutcome {
-        let mut as_folder = kind == FileType::Directory;
-        let mut helped = false;
+    fn remove(&mut self, directory: BorrowedFd<'_>, name: &CStr, kind: FileType) -> EntryOutcome {
+        let mut as_directory = kind == FileType::Directory;
+        let mut fixed_permissions = false;
         // Retry if the entry had an unexpected type, if permissions were in the way, or if a race caused both.
         for _ in 0..4 {
-            let flags = if as_folder { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-            match rustix::fs::unlinkat(folder, name, flags) {
+            let flags = if as_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+            match rustix::fs::unlinkat(directory, name, flags) {
                 Ok(()) | Err(Errno::NOENT) => return EntryOutcome::Gone,
-                Err(Errno::NOTEMPTY | Errno::EXIST) if as_folder => return EntryOutcome::Enter,
-                Err(Errno::ISDIR) => as_folder = true,
-                Err(Errno::NOTDIR) => as_folder = false,
+                Err(Errno::NOTEMPTY | Errno::EXIST) if as_directory => return EntryOutcome::Enter,
+                Err(Errno::ISDIR) => as_directory = true,
+                Err(Errno::NOTDIR) => as_directory = false,
                 Err(Errno::BUSY) => return EntryOutcome::Stuck("mount".to_owned()),
-                Err(error @ (Errno::PERM | Errno::ACCESS)) if !helped => {
-                    helped = true;
-                    if !self.help(folder, name) {
+                Err(error @ (Errno::PERM | Errno::ACCESS)) if !fixed_permissions => {
+                    fixed_permissions = true;
+                    if !self.make_removable(directory, name) {
                         return EntryOutcome::Stuck(reason(error));
                     }
                 }
@@ -255,9 +255,9 @@ impl<'a> Walker<'a> {
 
     /// Clears the immutable and append-only flags of an entry and its directory, and gives the owner full access to the
     /// directory. Returns `true` if anything changed.
-    pub(crate) fn help(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> bool {
-        let mut changed = self.clear_flags(folder);
-        if let Ok(entry) = self.handle(folder, name)
+    pub(crate) fn make_removable(&mut self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
+        let mut changed = self.clear_flags(directory);
+        if let Ok(entry) = self.handle(directory, name)
             && let Ok(status) = rustix::fs::fstat(&entry)
             // Never open devices, which can have side effects, or symlinks.
             && matches!(FileType::from_raw_mode(status.st_mode), FileType::RegularFile | FileType::Directory)
@@ -265,12 +265,12 @@ impl<'a> Walker<'a> {
         {
             changed |= self.clear_flags(file.as_fd());
         }
-        changed | self.open_mode(folder)
+        changed | self.grant_owner_access(directory)
     }
 
     /// Gives the owner full access to a subdirectory, so that it can be moved or opened.
-    pub(crate) fn help_inside(&mut self, above: BorrowedFd<'_>, name: &CStr) {
-        if let Ok(handle) = self.handle(above, name)
+    pub(crate) fn make_subdirectory_accessible(&mut self, parent: BorrowedFd<'_>, name: &CStr) {
+        if let Ok(handle) = self.handle(parent, name)
             && rustix::fs::fstat(&handle)
                 .is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
             && rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).is_ok()
@@ -280,53 +280,53 @@ impl<'a> Walker<'a> {
     }
 
     /// Gives the owner full access to a directory. Returns `true` if the mode changed.
-    fn open_mode(&mut self, folder: BorrowedFd<'_>) -> bool {
-        let Ok(status) = rustix::fs::fstat(folder) else { return false };
+    fn grant_owner_access(&mut self, directory: BorrowedFd<'_>) -> bool {
+        let Ok(status) = rustix::fs::fstat(directory) else { return false };
         let mode = Mode::from_raw_mode(status.st_mode);
-        let opened = !mode.contains(Mode::RWXU) && rustix::fs::fchmod(folder, mode | Mode::RWXU).is_ok();
+        let opened = !mode.contains(Mode::RWXU) && rustix::fs::fchmod(directory, mode | Mode::RWXU).is_ok();
         self.evidence.count("opened", u64::from(opened));
         opened
     }
 
     /// Clears the immutable and append-only flags. Returns `true` if one of them was set and has been cleared.
     fn clear_flags(&mut self, file: BorrowedFd<'_>) -> bool {
-        let fixed = IFlags::IMMUTABLE | IFlags::APPEND;
+        let blocking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
         let Ok(flags) = rustix::fs::ioctl_getflags(file) else { return false };
-        let cleared = flags.intersects(fixed) && rustix::fs::ioctl_setflags(file, flags - fixed).is_ok();
+        let cleared = flags.intersects(blocking_flags) && rustix::fs::ioctl_setflags(file, flags - blocking_flags).is_ok();
         self.evidence.count("flags-cleared", u64::from(cleared));
         cleared
     }
 
     /// Opens a subdirectory to descend into. The error is the reason why it cannot be removed.
-    fn enter(&mut self, above: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
+    fn enter(&mut self, parent: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut opened = self.open(above, name, flags);
+        let mut opened = self.open(parent, name, flags);
         if matches!(opened, Err(Errno::ACCESS)) {
-            let handle = self.handle(above, name).map_err(reason)?;
+            let handle = self.handle(parent, name).map_err(reason)?;
             rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).map_err(reason)?;
             self.evidence.count("opened", 1);
-            opened = self.open(above, name, flags);
+            opened = self.open(parent, name, flags);
         }
-        let folder = opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { reason(error) })?;
-        if !self.openat2 && mount_of(folder.as_fd()).map_err(|error| error.to_string())? != mount {
+        let directory = opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { reason(error) })?;
+        if !self.openat2 && mount_of(directory.as_fd()).map_err(|error| error.to_string())? != mount {
             return Err("mount".to_owned());
         }
-        let identity = identity(folder.as_fd()).map_err(|error| error.to_string())?;
-        Ok((folder, identity))
+        let identity = identity(directory.as_fd()).map_err(|error| error.to_string())?;
+        Ok((directory, identity))
     }
 
     /// Returns an `O_PATH` descriptor, which refers to the entry without opening it.
-    fn handle(&self, folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
-        self.open(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
+    fn handle(&self, directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
+        self.open(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
 
-    fn open(&self, folder: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
-        if self.openat2 { open_beneath(folder, name, flags) } else { openat(folder, name, flags, Mode::empty()) }
+    fn open(&self, directory: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
+        if self.openat2 { open_beneath(directory, name, flags) } else { openat(directory, name, flags, Mode::empty()) }
     }
 
     /// Removes one entry of `directory`, recursively.
-    pub(crate) fn remove_entry(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> Result<(), StepError> {
-        let mut reason = match self.remove(folder, name, FileType::Unknown) {
+    pub(crate) fn remove_entry(&mut self, directory: BorrowedFd<'_>, name: &CStr) -> Result<(), StepError> {
+        let mut reason = match self.remove(directory, name, FileType::Unknown) {
             EntryOutcome::Gone => {
                 self.removed += 1;
                 return Ok(());
@@ -335,11 +335,11 @@ impl<'a> Walker<'a> {
             EntryOutcome::Enter => String::new(),
         };
         if reason.is_empty() {
-            let mount = if self.openat2 { 0 } else { mount_of(folder)? };
-            match self.enter(folder, name, mount) {
+            let mount = if self.openat2 { 0 } else { mount_of(directory)? };
+            match self.enter(directory, name, mount) {
                 Ok((inner, _)) => {
                     self.empty(inner)?;
-                    match self.remove(folder, name, FileType::Directory) {
+                    match self.remove(directory, name, FileType::Directory) {
                         EntryOutcome::Gone => {
                             self.removed += 1;
                             return Ok(());
@@ -359,64 +359,64 @@ impl<'a> Walker<'a> {
     /// Pops a finished directory from the stack and removes it from its parent.
     fn leave(&mut self, stack: &mut Vec<Level>) -> Result<(), StepError> {
         let Some(mut done) = stack.pop() else { return Ok(()) };
-        let above = stack.last_mut().expect("the top is never left");
-        let again = above.folder.is_none();
-        if again {
-            let inner = done.folder.as_ref().expect("the innermost folder is open").as_fd();
-            match reopen_above(inner, above.identity) {
+        let parent = stack.last_mut().expect("the top is never left");
+        let must_reopen = parent.directory.is_none();
+        if must_reopen {
+            let inner = done.directory.as_ref().expect("the innermost folder is open").as_fd();
+            match reopen_above(inner, parent.identity) {
                 // A new descriptor reads from the beginning, so the pass restarts.
-                Ok(folder) => above.reopened(folder),
+                Ok(directory) => parent.reopened(directory),
                 Err(reason) => {
-                    self.lost_way(stack, &reason);
+                    self.unwind_to_top(stack, &reason);
                     return Ok(());
                 }
             }
         }
         let name = std::mem::take(&mut done.name);
         let (left_inside, keeps) = (done.left(), !done.kept.is_empty());
-        self.settle(done);
-        let above = stack.last_mut().expect("the top is never left");
+        self.report_stuck_entries(done);
+        let parent = stack.last_mut().expect("the top is never left");
         if keeps {
-            above.kept.insert(name);
-            above.left_in_skipped += left_inside;
+            parent.kept.insert(name);
+            parent.left_in_skipped += left_inside;
             return Ok(());
         }
-        let folder = above.folder.as_ref().expect("reopened above").as_fd();
-        let reason = match self.remove(folder, &name, FileType::Directory) {
+        let directory = parent.directory.as_ref().expect("reopened above").as_fd();
+        let reason = match self.remove(directory, &name, FileType::Directory) {
             EntryOutcome::Gone => {
-                above.pass.removed += 1;
+                parent.pass.removed += 1;
                 self.removed += 1;
                 return Ok(());
             }
             // The remaining contents have already been counted.
             EntryOutcome::Enter if left_inside > 0 => "not-empty".to_owned(),
             EntryOutcome::Enter => {
-                above.pass.refilled = true;
+                parent.pass.refilled = true;
                 "filled-again".to_owned()
             }
             EntryOutcome::Stuck(reason) => reason,
         };
-        if again {
+        if must_reopen {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
-            above.skipped.insert(name);
-            above.left_in_skipped += left_inside;
+            parent.skipped.insert(name);
+            parent.left_in_skipped += left_inside;
         } else {
-            above.stuck(name, reason);
-            above.pass.left_inside += left_inside;
+            parent.stuck(name, reason);
+            parent.pass.left_inside += left_inside;
         }
         Ok(())
     }
 
     /// Unwinds to the top directory after a directory on the stack was moved. The abandoned directories are left for
     /// the next walk.
-    fn lost_way(&mut self, stack: &mut Vec<Level>, reason: &str) {
+    fn unwind_to_top(&mut self, stack: &mut Vec<Level>, reason: &str) {
         self.evidence.note("moved-away", reason);
         while stack.len() > 1 {
             stack.pop();
             self.left += 1;
         }
         if let Some(top) = stack.last_mut()
-            && top.folder.is_none()
+            && top.directory.is_none()
         {
             // The top directory is held open for the whole walk; see `push`.
             self.left += 1;
@@ -425,7 +425,7 @@ impl<'a> Walker<'a> {
     }
 
     /// Adds the entries that a directory's last pass could not remove to the evidence, with their reasons.
-    fn settle(&mut self, level: Level) {
+    fn report_stuck_entries(&mut self, level: Level) {
         for (name, reason) in level.pass.stuck {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
         }

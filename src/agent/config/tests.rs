@@ -129,7 +129,7 @@ fn jobs_may_be_told_where_the_cluster_is_and_not_whose_they_are() {
 fn ports_off_loopback_take_tls_unless_plain_text_is_meant() {
     let ports = |flags: &[(&str, &str)]| {
         let config = load(GOOD, &[], flags).unwrap();
-        (config.protects_jobs(), config.execution_address(config.listen))
+        (config.execution_requires_tls(), config.execution_address(config.listen))
     };
     let (near, far) = (("listen", "127.0.0.1:7500"), ("listen", "10.0.0.1:7500"));
     assert_eq!(ports(&[near]), (false, "127.0.0.1:7500".to_owned()));

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cleanup::caches::Tending;
+use crate::cleanup::caches::CacheTrimmer;
 use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
@@ -66,7 +66,7 @@ pub(crate) struct HostCleaner {
     host: Arc<Host>,
     /// Has what was set aside deleted.
     deletes: Arc<Notify>,
-    caches: Arc<Tending>,
+    caches: Arc<CacheTrimmer>,
     templates: Arc<Templates>,
     /// The highest token at which each worker was on offer or leased.
     passed: Mutex<HashMap<String, u64>>,
@@ -77,8 +77,8 @@ impl HostCleaner {
     /// templates.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletes = Arc::new(Notify::new());
-        tasks.spawn(later::delete_beside_jobs(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
-        let caches = Arc::new(Tending::default());
+        tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
+        let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
         let templates = Templates::new(host, &deletes, tasks, stop);
         Arc::new(Self { host: Arc::clone(host), deletes, caches, templates, passed: Mutex::default() })
