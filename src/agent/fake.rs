@@ -1,6 +1,4 @@
-//! What tests put in place of the cluster and of the host.
-//!
-//! Never here: product code.
+//! Test doubles for the cluster and the host.
 
 use std::time::Duration;
 
@@ -16,7 +14,7 @@ pub(crate) use agent_process::AgentProcess;
 pub(crate) use registry::{Memory, Registry};
 pub(crate) use rig::{HostAgent, Rig};
 
-/// Waits until `wanted` holds, for at most ten seconds.
+/// Waits until `condition` returns `true`. Panics after ten seconds.
 pub(crate) async fn eventually(what: &str, wanted: impl Fn() -> bool) {
     let waited = tokio::time::timeout(Duration::from_secs(10), async {
         while !wanted() {

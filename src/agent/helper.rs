@@ -1,9 +1,7 @@
-//! What a process does that the agent starts for itself: supervise a job, be the first process of its namespaces, or enter a
-//! group or a session before it becomes another command.
+//! The entry point of the helper processes that the agent starts.
 //!
-//! The program and its arguments are the launcher's (see `supervisor::Launcher`). `main` comes here before anything else.
-//!
-//! Never here: starting such a process.
+//! A helper supervises a job, acts as the init process of a job's namespaces, or joins a cgroup or session and then
+//! executes another command. The launcher chooses its program and arguments (see `sandbox::Launcher`).
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,15 +18,16 @@ use crate::os::signals::catch_ignored;
 use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, interpreter, root, sweep, trial};
 use crate::{sandbox, supervisor, transfer};
 
-/// What a program does when its first argument is [`HIDDEN`]; call it before anything else, above all before threads.
+/// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
+/// threads.
 pub fn supervisor_main() -> ExitCode {
     do_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
-/// The variables of a command, where they are not those of this process.
+/// The environment for a command, or `None` to inherit this process's environment.
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
-/// Does what the last of these words says.
+/// Runs the helper task that the last argument describes in JSON.
 fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
     let last_words = |count| last_words(words, count);
     match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
@@ -70,13 +69,14 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
     }
 }
 
-/// So many arguments before the last one, which is the task.
+/// Returns the `count` arguments that precede the final task argument.
 fn last_words(words: &[OsString], count: usize) -> Vec<OsString> {
     let task = words.len().saturating_sub(1);
     words[task.saturating_sub(count)..task].to_vec()
 }
 
-/// Begins a session at the terminal, which only a leader of no process group can, and goes on with `work`.
+/// Starts a new session with standard input as its controlling terminal, and then runs `work`. Fails if this process
+/// leads a process group.
 fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
@@ -87,7 +87,7 @@ fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
 }
 
 fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
-    // A leader of a process group cannot begin a session, and need not.
+    // This fails for a process group leader, which does not need a new session.
     let _ = rustix::process::setsid();
     begin_anew();
     if let Some(group) = group
@@ -97,7 +97,7 @@ fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
         return ExitCode::from(NOT_EXECUTABLE);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
-    // Its time limit ends the command also where it is deaf.
+    // Undo inherited ignored signals, so that the command can be stopped when it times out.
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
         log::say(&format!("signals stay ignored: {error}"));
     }

@@ -1,16 +1,15 @@
-//! The agent killed at each of its failpoints, and at each step of several plans: whatever it was at, the next one brings
-//! the worker back clean.
+//! Tests that kill the agent at each failpoint, and at each step of several plans, and check that the restarted agent
+//! cleans the worker.
 //!
-//! Every place is tried on a registry, a folder and a process of its own, by the same story: a session, a lease, a job
-//! that leaves files in every folder it has, closes two of them, and leaves a process that has daemonized and ignores
-//! TERM, a return. The test only does what the registry and the holder would do, again and again until each is answered; who
-//! dies where is no part of it. The supervisor's places kill the supervisor, and the agent lives. Jobs are contained as
-//! everywhere, and are looked at whether they are.
+//! Every failpoint gets its own registry, directory and agent process, and runs the same scenario: a session, a lease,
+//! a job and a return. The job leaves files in all its directories, changes the mode of two of them, and leaves a
+//! daemon that ignores SIGTERM. The test plays the registry and the lease holder, and retries each call until it
+//! succeeds, regardless of where the crash happens. Supervisor failpoints kill the supervisor instead of the agent.
+//! Jobs run with the normal containment, which the test also verifies.
 //!
-//! Invariants
-//! * A place that is not passed fails the test: each must leave exactly one mark.
+//! # Invariants
 //!
-//! Never here: what the registry makes of a receipt.
+//! * Every failpoint must fire exactly once, or the test fails.
 
 use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -34,12 +33,12 @@ use crate::os::process::Id;
 
 const W1: &str = "pools/ci/workers/w-1";
 const SECRET: &[u8] = b"s";
-/// The further folder's mode, which the job changes.
+/// The original mode of the pool's extra directory, which the job changes.
 const FURTHER: u32 = 0o1777;
-/// Places that are tried side by side: most of a story is waiting.
+/// The number of scenarios that run concurrently. Each spends most of its time waiting.
 const AT_ONCE: usize = 3;
 
-/// Where a story's agent dies: at the hit with this number of a place, under a plan.
+/// The point at which the agent crashes: the `hit`-th time it reaches `place` while running `plan`.
 struct Death {
     place: &'static str,
     hit: usize,
@@ -47,7 +46,7 @@ struct Death {
 }
 
 impl Death {
-    /// One for each step of a plan.
+    /// Returns one crash point for each step of a plan.
     fn at_each_step(plan: fn(&Path) -> v1::CleaningPlan) -> impl Iterator<Item = Self> {
         let mut before = Vec::new();
         plan(Path::new("/")).steps.into_iter().map(move |step| {
@@ -61,16 +60,16 @@ impl Death {
     }
 }
 
-/// What has been found out of a place's story.
+/// The state of one crash scenario.
 struct CrashCase {
     place: &'static str,
     steps: usize,
-    /// Before the rig, which ends what an agent has left.
+    /// The agent under test. It is declared before `rig` so that it is dropped before the rig cleans up its leftovers.
     agent: AgentProcess,
     rig: Rig,
-    /// A word in the environment of everything that the job starts.
+    /// A unique tag in the environment of every process that the job starts.
     word: String,
-    /// How often the agent has died.
+    /// The number of times that the agent has crashed.
     deaths: usize,
 }
 
@@ -90,7 +89,7 @@ impl CrashCase {
         Self { place, steps, agent, rig, word, deaths: 0 }
     }
 
-    /// Starts the next agent if this one has died.
+    /// Restarts the agent if it has crashed.
     fn look_after(&mut self) {
         if let Some(status) = self.agent.ended() {
             assert_eq!(status.signal(), Some(6), "{}: the agent ended with {status}", self.place);
@@ -101,7 +100,7 @@ impl CrashCase {
         }
     }
 
-    /// Waits for something, with an agent that lives.
+    /// Polls `ask` until it returns a value, restarting the agent if it crashes in the meantime.
     async fn until<T>(&mut self, what: &str, mut ask: impl AsyncFnMut(&Self) -> Option<T>) -> T {
         let deadline = Instant::now() + NEVER;
         loop {
@@ -124,7 +123,7 @@ impl CrashCase {
         self.rig.home.path().join("further")
     }
 
-    /// The whole of it, to the worker's being clean.
+    /// Runs the whole scenario and checks that the worker ends up clean.
     async fn go_through(mut self) {
         let place = self.place;
         self.until("a session", async |story| {
@@ -137,7 +136,7 @@ impl CrashCase {
         let begun = self.until("the job's begin", async |story| story.execute(request.clone()).await).await;
         if begun {
             let (dirt, word) = (self.further().join("daemon"), self.word.clone());
-            // A supervisor that has died before it started the job starts none.
+            // If the supervisor crashes before it starts the job, no job process ever appears.
             let dies = place.starts_with("agent.supervisor.");
             self.until("the job's dirt", async |_| (dirt.exists() || (dies && count(&word) == 0)).then_some(())).await;
             self.is_contained(dies);
@@ -153,7 +152,7 @@ impl CrashCase {
             .await;
         receipt.check(place);
         assert_eq!(receipt.steps.len(), self.steps, "{place}: {receipt:?}");
-        // A death after the answer comes after all that.
+        // A failpoint after the report's response fires only now.
         self.until("the mark", async |story| (!story.agent.marks().is_empty()).then_some(())).await;
         if !place.starts_with("agent.supervisor.") {
             self.until("the death", async |story| (story.deaths == 1).then_some(())).await;
@@ -165,8 +164,8 @@ impl CrashCase {
         drop(rig);
     }
 
-    /// That the job has a user and namespaces of its own, as far as the agent says that its host has such. `dies`: it may
-    /// have ended already.
+    /// Asserts that the job has its own user and namespaces, if the agent reports that the host supports them. If
+    /// `may_have_ended` is set, the job may have no processes.
     fn is_contained(&self, dies: bool) {
         let missing = self.rig.registry.memory.lock().opens.last().unwrap().missing_capabilities.clone();
         let lacks = |name: &str| missing.iter().any(|missing| missing == name);
@@ -177,7 +176,7 @@ impl CrashCase {
         let space = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let mut seen = 0;
         for id in of_story(&self.word) {
-            // One that has ended meanwhile has neither.
+            // Skip processes that have exited in the meantime.
             if let (Some(theirs), Ok(mine)) = (space(&id.pid.to_string()), crate::os::process::has_user(id.pid, me)) {
                 if !crate::os::process::is_alive(id) {
                     continue;
@@ -191,7 +190,7 @@ impl CrashCase {
         assert!(seen > 0 || dies, "{}: no process of the job was looked at", self.place);
     }
 
-    /// That nothing of the job is left, anywhere.
+    /// Asserts that the job has left no processes or files behind.
     async fn is_clean(&mut self) {
         let word = self.word.clone();
         assert_eq!(count(&word), 0, "{}: processes of the job are left", self.place);
@@ -201,7 +200,7 @@ impl CrashCase {
             let left = found(&state, name);
             assert!(left.is_empty(), "{}: left in {name}: {left:?}", self.place);
         }
-        // What a busy machine does not delete at once is deleted after the report.
+        // On a busy machine, some files are deleted in the background after the report.
         self.until("nothing to be left aside", async |_| found(&state, "aside").is_empty().then_some(())).await;
         assert_eq!(std::fs::read_dir(&further).unwrap().count(), 0, "{}: the further folder is not empty", self.place);
         let mode = std::fs::metadata(&further).unwrap().permissions().mode() & 0o7777;
@@ -222,7 +221,7 @@ impl CrashCase {
         ExecuteRequest { lease: Some(lease), command, env, ..Default::default() }
     }
 
-    /// Asks for the job as its holder would; whether it was begun, if that was answered.
+    /// Starts the job as its lease holder would. Returns whether it started, or `None` if the call should be retried.
     async fn execute(&self, request: ExecuteRequest) -> Option<bool> {
         let endpoint = self.rig.registry.memory.lock().opens.last()?.execution_endpoint.clone();
         let mut client = ExecutionServiceClient::connect(endpoint).await.ok()?;
@@ -231,7 +230,7 @@ impl CrashCase {
             Ok(_) => Some(true),
             Err(status) if reason(&status) == "INTERRUPTED" => Some(false),
             Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => None,
-            // A supervisor that died before it took the job on: the next try starts another.
+            // The supervisor crashed before it accepted the job. The next attempt starts a new one.
             Err(status) if self.place.starts_with("agent.supervisor.") => {
                 assert_eq!(status.code(), Code::Internal, "{}: {status:?}", self.place);
                 None
@@ -241,7 +240,7 @@ impl CrashCase {
     }
 }
 
-/// What a receipt must say.
+/// Asserts that a receipt reports a clean and healthy worker.
 trait Check {
     fn check(&self, place: &str);
 }
@@ -260,13 +259,13 @@ fn reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
-/// Every kind of step, a further folder and a probe.
+/// Returns a plan with every kind of step except `root`, an extra directory and a probe.
 fn plan(further: &Path) -> v1::CleaningPlan {
     use v1::step::Kind;
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let kinds = [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
     let kinds = kinds.into_iter().chain([Kind::Reset, Kind::Hook, Kind::Baseline]);
-    // Of a host that is not the test's alone, with an agent that is not root.
+    // Allow changes that other tests on this host can cause, which an unprivileged agent cannot attribute.
     let subjects = ["ipc", "queues", "memory", "temporary", "timers", "users"].map(str::to_owned);
     let rules = v1::BaselineRules { allowed: subjects.to_vec(), ..Default::default() };
     let step = |kind: Kind| v1::Step {
@@ -290,7 +289,7 @@ fn plan(further: &Path) -> v1::CleaningPlan {
     }
 }
 
-/// What a pool has that names no steps.
+/// Returns the plan of a pool that uses the default steps.
 fn default(further: &Path) -> v1::CleaningPlan {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(Default::default()), ..Default::default() };
     let (_, spec, _) = remuda_wire::convert::pool::create_in(&request).unwrap();
@@ -298,18 +297,18 @@ fn default(further: &Path) -> v1::CleaningPlan {
     of_kinds(further, &steps.iter().map(v1::Step::kind).collect::<Vec<_>>())
 }
 
-/// Hooks before, between and after.
+/// Returns a plan with hooks before, between and after the built-in steps.
 fn hooked(further: &Path) -> v1::CleaningPlan {
     let kinds = [Kind::Hook, Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Hook, Kind::Files, Kind::Temp, Kind::Hook];
     of_kinds(further, &kinds)
 }
 
-/// A reset in the place of deletion.
+/// Returns a plan in which a reset replaces the `files` step.
 fn reset(further: &Path) -> v1::CleaningPlan {
     of_kinds(further, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
 
-/// The plan of every kind, with steps of these alone.
+/// Returns a variant of [`plan`] with exactly these kinds of steps.
 fn of_kinds(further: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
     let whole = plan(further);
     let step = |(at, kind): (usize, &Kind)| {
@@ -319,7 +318,7 @@ fn of_kinds(further: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
     v1::CleaningPlan { steps: kinds.iter().enumerate().map(step).collect(), ..whole.clone() }
 }
 
-/// Living processes with this word in their environment.
+/// Returns the live processes that have this tag in their environment.
 fn of_story(word: &str) -> Vec<Id> {
     let entry = format!("STORY={word}");
     let all = crate::os::process::all().unwrap().processes;
@@ -330,12 +329,12 @@ fn of_story(word: &str) -> Vec<Id> {
     all.iter().filter(|process| process.is_alive() && has(process.id.pid)).map(|process| process.id).collect()
 }
 
-/// How many of them there are.
+/// Returns the number of live processes that have this tag in their environment.
 fn count(word: &str) -> usize {
     of_story(word).len()
 }
 
-/// What lies in the folders of this name below a worker's.
+/// Returns the entries of the subdirectory `name` of every worker's directory.
 fn found(state: &Path, name: &str) -> Vec<PathBuf> {
     let below = |folder: &Path| -> Vec<PathBuf> {
         std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
@@ -345,7 +344,7 @@ fn found(state: &Path, name: &str) -> Vec<PathBuf> {
     workers.iter().flat_map(|worker| below(&worker.join(name))).collect()
 }
 
-/// Steps of the plan of every kind are among the places above.
+/// The plan with every kind of step is covered by the test of all failpoints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_whichever_step_of_a_plan_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
     die([default, hooked, reset].into_iter().flat_map(Death::at_each_step)).await;
@@ -358,18 +357,18 @@ async fn die(deaths: impl Iterator<Item = Death>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wherever_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
-    // Those of caches take several leases: `tests/cluster/caches.rs` has the four.
+    // The four cache failpoints need several leases, and are tested in `tests/cluster/caches.rs`.
     let (of_caches, places): (Vec<_>, Vec<&'static str>) =
         failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
     assert_eq!(of_caches.len(), 4);
-    // Those of fresh roots take the real executables: `tests/everyday/root_faults.rs` has the ten.
+    // The ten fresh root failpoints need the real executables, and are tested in `tests/everyday/root_faults.rs`.
     let (of_roots, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
     assert_eq!(of_roots.len(), 10);
     die(places.into_iter().map(|place| Death { place, hit: 1, plan })).await;
 }
 
-/// Steps whose effects do not meet, each held up for as long.
+/// Delays three independent steps by the same time, and checks that the delays overlap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_removed_apart_is_removed_at_the_same_time() {
     let rig = Rig::new(1).await;
@@ -379,7 +378,7 @@ async fn what_is_removed_apart_is_removed_at_the_same_time() {
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
-    // After a job that reached nothing of the host there is too little to look at for threads of their own.
+    // Pretend that a job had access to the host. Otherwise the steps have too little work to get their own threads.
     for worker in std::fs::read_dir(rig.home.path().join("state/workers")).unwrap().flatten() {
         std::fs::write(worker.path().join("kept/reached"), "\"Everything\"").unwrap();
     }
@@ -397,7 +396,8 @@ async fn what_is_removed_apart_is_removed_at_the_same_time() {
     agent.stop();
 }
 
-/// What a walker that sleeps holds up, and what it must not.
+/// Stalls the `files` step while the session ends. The new session must open, but its run must wait for the stalled
+/// step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_run_of_a_new_session_begins_only_when_the_walker_of_the_old_one_has_woken() {
     const SLEEP: Duration = Duration::from_millis(2_500);

@@ -1,9 +1,7 @@
-//! Leaving for good: an agent that lets its jobs finish before it ends, on a host that is taken away.
+//! Implements `on_stop = "finish"`, which lets jobs finish before the agent leaves the cluster permanently.
 //!
-//! The registry retires the workers for it: free ones at once, leased ones after their job and its cleaning. So no new job
-//! comes, and nothing of the last ones is left behind.
-//!
-//! Never here: who asked the agent to stop.
+//! The agent asks the registry to retire its workers. Idle workers are retired immediately, and leased ones after their
+//! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind.
 
 use std::time::Duration;
 
@@ -16,14 +14,15 @@ use crate::worker::WorkerHandle;
 mod limits {
     use std::time::Duration;
 
-    /// For the last leases to end and their workers to be cleaned, once the jobs have had their time.
+    /// How long to wait for the remaining leases to be ended and their workers cleaned, after the jobs' time to finish
+    /// is up.
     pub(super) const ENDING: Duration = Duration::from_secs(60);
-    /// For the cluster to hear that the agent knows of the retirements: a few tries.
+    /// How long to wait for the cluster to learn that the agent has seen the retirements. This allows a few attempts.
     pub(super) const LAST_WORD: Duration = Duration::from_secs(5);
 }
 
 impl Agent {
-    /// Has all workers retired. Jobs have so long to finish; then their leases are ended.
+    /// Retires all workers. Jobs have `timeout` to finish, after which their leases are ended.
     pub(super) async fn finish(&self, within: Duration) {
         for (now, time) in [(false, within), (true, limits::ENDING)] {
             let retired = join_all(self.workers.handles().map(|worker| self.retire(worker, now)));
@@ -35,7 +34,8 @@ impl Agent {
         }
     }
 
-    /// Orders the retirement of a worker, and waits for it.
+    /// Asks the registry to retire a worker, and waits until it is retired. If `now` is set, its lease is ended
+    /// immediately.
     async fn retire(&self, worker: &WorkerHandle, now: bool) {
         let context = self.workers.context();
         let request = v1::RetireWorkerRequest {
@@ -46,7 +46,7 @@ impl Agent {
             ..Default::default()
         };
         if let Err(error) = context.link.ask(&request).await {
-            // One that is retired already, or was never registered.
+            // The worker is already retired, or was never registered.
             tracing::info!(worker = worker.name, %error, "not to be retired");
             return;
         }

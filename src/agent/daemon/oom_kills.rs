@@ -1,6 +1,8 @@
-//! Out-of-memory kills are in receipts until one is accepted, and in none after it, whether or not the agent hears the answer.
+//! Tests that an out-of-memory kill appears in every receipt until one is accepted and in none afterwards, even if the
+//! response is lost.
 //!
-//! The kill is put into the worker's record: a real one takes root and the kernel's log, which all tests of a machine share.
+//! The tests write the kill directly into the worker's record. A real kill would require root and the kernel log, which
+//! all tests on a machine share.
 
 use std::sync::atomic::Ordering;
 
@@ -12,12 +14,12 @@ use crate::worker::state::Assignment;
 
 const W1: &str = "pools/ci/workers/w-1";
 
-/// An agent with these failpoints, one of whose jobs was killed.
+/// Starts an agent with these failpoints, and records an out-of-memory kill for its worker.
 async fn after_a_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
     let folder = rig.home.path().join("state/oom");
     let agent = AgentProcess::start(rig, failpoints);
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
-    // Above the count of any host, so that the kills of others are none of the worker's.
+    // Use a count above that of any real host, so that unrelated kills are not attributed to the worker.
     let host = u64::from(u32::MAX);
     let boot_id = crate::os::process::boot_id().unwrap();
     let record = serde_json::json!({ "boot_id": boot_id, "host": host, "jobs": { "1": 1 }, "run": 0 });
@@ -26,7 +28,7 @@ async fn after_a_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
     agent
 }
 
-/// The worker's kills in the first receipt of this run or a later one.
+/// Returns the worker's kill count from the first receipt of this run or a later one.
 async fn kills_from(rig: &Rig, run: u64) -> Option<u64> {
     rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
     let memory = rig.registry.memory.lock();
@@ -34,7 +36,7 @@ async fn kills_from(rig: &Rig, run: u64) -> Option<u64> {
     report.receipt.as_ref().unwrap().measures.as_ref().unwrap().oom_kills_worker
 }
 
-/// Leases the worker and has it returned; the run.
+/// Leases and returns the worker. Returns the token of the resulting cleaning run.
 fn next_return(rig: &Rig) -> u64 {
     let epoch = rig.registry.lease(W1, b"s");
     rig.registry.change(|memory| {
@@ -44,7 +46,7 @@ fn next_return(rig: &Rig) -> u64 {
     })
 }
 
-/// Waits for the agent's death, and starts the next.
+/// Waits for the agent to crash, and starts a new one.
 async fn next_agent(rig: &Rig, agent: AgentProcess) -> AgentProcess {
     let agent = parking_lot::Mutex::new(agent);
     eventually("the agent dies", || agent.lock().ended().is_some()).await;

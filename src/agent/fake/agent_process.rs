@@ -1,10 +1,12 @@
-//! A whole agent in a process of its own, which a failpoint or a test can kill.
+//! Runs a complete agent in a child process, so that a failpoint or a test can kill it.
 //!
-//! The tests' executable is run again: [`helper`] is a test that does nothing, unless the environment names a state
-//! folder. Failpoints come by the environment too, and act at once; what acted is read from the marks.
+//! The child is the test executable itself, running the [`helper`] test. That test does nothing unless an environment
+//! variable names a state directory. Failpoints are also set through the environment and are active from the start.
+//! Each one that fires is recorded in a marks file.
 //!
-//! Invariants
-//! * The process has ended when its test has.
+//! # Invariants
+//!
+//! * The child process never outlives its test.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -17,9 +19,9 @@ use crate::config::{AgentConfig, WorkerConfig};
 use crate::daemon::Agent;
 use crate::host::trial::{NEVER, launcher};
 
-/// The state folder; its presence makes [`helper`] an agent.
+/// The environment variable that holds the state directory. If it is set, [`helper`] runs an agent.
 const STATE: &str = "REMUDA_TEST_AGENT_STATE";
-/// The registry's endpoints, separated by commas.
+/// The environment variable that holds the registry's endpoints, separated by commas.
 const ENDPOINTS: &str = "REMUDA_TEST_AGENT_ENDPOINTS";
 
 #[test]
@@ -42,14 +44,14 @@ fn helper() {
     });
 }
 
-/// An agent of worker `w-1` of pool `ci`.
+/// An agent process that serves worker `w-1` of pool `ci`.
 pub(crate) struct AgentProcess {
     child: Child,
     marks: PathBuf,
 }
 
 impl AgentProcess {
-    /// Starts one on this rig, with these failpoints, or none.
+    /// Starts an agent that uses this rig. `failpoints` may be empty.
     pub(crate) fn start(rig: &Rig, failpoints: &str) -> Self {
         let endpoints: Vec<&str> = rig.replicas.iter().map(|replica| replica.endpoint.as_str()).collect();
         let marks = rig.home.path().join("marks");
@@ -69,18 +71,18 @@ impl AgentProcess {
         Self { child, marks }
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, or `None` if the agent is still running.
     pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().unwrap()
     }
 
-    /// What acted in all agents of this rig and their supervisors: `name action`.
+    /// Returns the failpoints that have fired in this rig's agents and supervisors, each as `name action`.
     pub(crate) fn marks(&self) -> Vec<String> {
         let text = std::fs::read_to_string(&self.marks).unwrap_or_default();
         text.lines().map(|line| line.rsplit_once(' ').map_or(line, |(what, _pid)| what).to_owned()).collect()
     }
 
-    /// Ends it as its parent's death would, jobs included.
+    /// Stops the agent and its jobs by closing its standard input, as if its parent had died.
     pub(crate) fn stop(mut self) {
         drop(self.child.stdin.take());
         let deadline = Instant::now() + NEVER;

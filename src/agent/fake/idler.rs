@@ -1,4 +1,4 @@
-//! A cleaner that does nothing and keeps a log of it.
+//! A fake cleaner that cleans nothing and records its runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::worker::Cleaner;
 use crate::worker::state::CleaningRun;
 
-/// A cleaner that does nothing, for as long as it is held.
+/// A fake cleaner whose runs succeed immediately, unless a test holds them.
 #[derive(Default)]
 pub(crate) struct Idler {
     hold: watch::Sender<bool>,
@@ -28,27 +28,27 @@ struct Log {
 }
 
 impl Idler {
-    /// Holds runs, those under way too, or lets them go.
+    /// Blocks all runs, including those in progress, or releases them.
     pub(crate) fn hold(&self, hold: bool) {
         self.hold.send_replace(hold);
     }
 
-    /// Runs under way.
+    /// Returns the worker and token of each run in progress.
     pub(crate) fn at_work(&self) -> Vec<(String, u64)> {
         self.log.lock().at_work.clone()
     }
 
-    /// Runs that were carried out to the end.
+    /// Returns the worker and token of each completed run.
     pub(crate) fn finished(&self) -> Vec<(String, u64)> {
         self.log.lock().finished.clone()
     }
 
-    /// How many were at work at once, at most.
+    /// Returns the highest number of runs that were in progress at the same time.
     pub(crate) fn most_at_once(&self) -> usize {
         self.log.lock().most
     }
 
-    /// Whether a worker ever had two at once.
+    /// Returns `true` if any worker ever had two runs in progress at the same time.
     pub(crate) fn overlapped(&self) -> bool {
         self.log.lock().overlapped
     }
@@ -73,7 +73,7 @@ impl Cleaner for Idler {
             let done = tokio::select! {
                 () = async { drop(hold.wait_for(|hold| !hold).await) } => true,
                 () = cancel.cancelled() => {
-                    // What is cancelled takes its time to end.
+                    // Simulate a run that takes some time to stop after it is cancelled.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     false
                 }

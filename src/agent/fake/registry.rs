@@ -1,7 +1,7 @@
-//! A registry made for tests: AgentService over gRPC on loopback, whose misbehaviour the test sets.
+//! A fake registry that serves `AgentService` over gRPC on loopback, with faults that tests can inject.
 //!
-//! One [`Registry`] is the cluster's memory; each [`Replica`] serves it on a port of its own and can be made to lose
-//! answers, to be silent, or to lag.
+//! A [`Registry`] holds the cluster's state. Each [`Replica`] serves that state on its own port, and can be made to
+//! lose responses, stop responding or lag.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,57 +24,57 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 pub(super) type Answer<T> = Result<Response<T>, Status>;
 
-/// What the cluster remembers.
+/// The state of the fake cluster, including the requests that it has received.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     pub(crate) revision: u64,
     pub(crate) token: u64,
-    /// Incarnation and session of the last accepted open.
+    /// The incarnation and session ID of the open session, if there is one.
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) opens: Vec<v1::OpenSessionRequest>,
     pub(crate) assignments: BTreeMap<String, v1::Assignment>,
     pub(crate) heartbeats: Vec<v1::HeartbeatRequest>,
     pub(crate) reports: Vec<v1::ReportCleaningRequest>,
-    /// Runs whose report was accepted.
+    /// The tokens of the runs whose reports were accepted.
     pub(crate) accepted: Vec<u64>,
-    /// Workers whose registration is refused, and why.
+    /// The workers whose registration is refused, with `refusal` as the reason.
     pub(crate) refuses: Vec<String>,
     pub(crate) refusal: &'static str,
     pub(crate) leases: BTreeMap<String, v1::Lease>,
-    /// The plan of the next runs; none is a short one without probes.
+    /// The plan for future runs. `None` selects a short plan without probes.
     pub(crate) plan: Option<v1::CleaningPlan>,
-    /// The agents with an account, where accounts are required.
+    /// The agents that have an account, or `None` if accounts are not required.
     pub(crate) enrolled: Option<Vec<String>>,
-    /// Heartbeats are asked for every ten seconds, as of large clusters, and not every tenth of one.
+    /// Whether to request a heartbeat every ten seconds, as a large cluster does, instead of every 100 ms.
     pub(crate) heartbeats_are_rare: bool,
 }
 
-/// The cluster.
+/// A fake cluster, shared by all its replicas.
 pub(crate) struct Registry {
     pub(crate) memory: Mutex<Memory>,
     changed: watch::Sender<u64>,
 }
 
-/// How a replica misbehaves.
+/// The faults that a test has injected into a replica.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
-    /// So many answers to opens are lost, after their effect.
+    /// The number of `OpenSession` responses to drop after the request has taken effect.
     pub(crate) lose_opens: AtomicUsize,
-    /// So many answers to reports are lost, after their effect.
+    /// The number of `ReportCleaning` responses to drop after the request has taken effect.
     pub(crate) lose_reports: AtomicUsize,
-    /// Nothing is answered and watches fall silent.
+    /// Whether calls hang and watches send nothing.
     pub(crate) silent: AtomicBool,
-    /// Watches stay at the revision where they are.
+    /// Whether watches are stuck at their current revision.
     pub(crate) lags: AtomicBool,
-    /// Watches begin to lag with a report, so that the agent learns of its effect by the answer.
+    /// Whether watches start to lag at the next report, so that the agent learns the outcome only from the response.
     pub(crate) lags_with_report: AtomicBool,
-    /// It is of a version without streams.
+    /// Whether the replica acts like an older release that does not support report streams.
     pub(crate) knows_no_streams: AtomicBool,
-    /// Calls served.
+    /// The number of calls received.
     pub(crate) served: AtomicUsize,
 }
 
-/// One replica of it; served until it is dropped.
+/// A replica of the fake cluster. It serves requests until it is dropped.
 pub(crate) struct Replica {
     pub(crate) endpoint: String,
     pub(crate) faults: Arc<Faults>,
@@ -102,7 +102,7 @@ impl Registry {
         Replica { endpoint, faults, _stop: stop.drop_guard() }
     }
 
-    /// Changes the memory in one entry.
+    /// Applies a change to the state as one new revision.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Memory) -> T) -> T {
         let mut memory = self.memory.lock();
         memory.revision += 1;
@@ -111,7 +111,7 @@ impl Registry {
         changed
     }
 
-    /// Waits until the memory is as `wanted` says, for at most ten seconds.
+    /// Waits until the state satisfies `condition`. Panics after ten seconds.
     pub(crate) async fn until(&self, what: &str, wanted: impl Fn(&Memory) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             while !wanted(&self.memory.lock()) {
@@ -121,22 +121,22 @@ impl Registry {
         assert!(waited.await.is_ok(), "not in time: {what}; {:#?}", self.memory.lock());
     }
 
-    /// Ends the session, as silence does.
+    /// Ends the session, as if the agent had missed its heartbeats.
     pub(crate) fn end_session(&self) {
         self.change(|memory| memory.session = None);
     }
 
-    /// Assigns a run with a new token.
+    /// Assigns a cleaning run to the worker, and returns its token.
     pub(crate) fn assign(&self, worker: &str) -> u64 {
         self.assign_for(worker, "RETURNED")
     }
 
-    /// The same, for this cause.
+    /// Assigns a cleaning run with this cause to the worker, and returns its token.
     pub(crate) fn assign_for(&self, worker: &str, cause: &str) -> u64 {
         self.change(|memory| memory.assign(worker, cause))
     }
 
-    /// Leases the worker with a new token.
+    /// Leases the worker, and returns the lease's epoch.
     pub(crate) fn lease(&self, worker: &str, secret: &[u8]) -> u64 {
         use sha2::Digest as _;
         self.change(|memory| {
@@ -146,7 +146,7 @@ impl Registry {
                 job_id: "job-1".into(),
                 secret_sha256: sha2::Sha256::digest(secret).to_vec(),
                 stop_grace: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
-                // Those that its return will empty, as of one pool.
+                // As in a real pool, the lease gets the same directories that its cleaning plan empties.
                 folders: memory.plan.as_ref().map(|plan| plan.folders.clone()).unwrap_or_default(),
                 ..Default::default()
             };
@@ -236,7 +236,7 @@ impl Service {
         }
     }
 
-    /// Sends what changes, and a mark each 50 ms in place of each second.
+    /// Streams changed assignments. Sends a progress message every 50 ms, where a real replica does so every second.
     async fn watch(self, session: u64, min: u64, stream: mpsc::Sender<Result<v1::WatchAssignmentsResponse, Status>>) {
         let mut known = BTreeMap::new();
         let (mut whole, mut at) = (true, 0);
@@ -282,7 +282,7 @@ impl AgentService for Service {
                 _ => {
                     let session = memory.revision;
                     memory.session = Some((asked.incarnation, session));
-                    // Every open run is replaced.
+                    // A new session replaces every unfinished cleaning run.
                     let cleaning = memory.assignments.values().filter(|assignment| assignment.run.is_some());
                     let cleaning: Vec<_> = cleaning.map(|assignment| assignment.worker.clone()).collect();
                     for worker in cleaning {

@@ -1,4 +1,5 @@
-//! Agents on a registry made for tests: only their sessions, or whole with real supervisors and real cleaning.
+//! A test rig that runs agents against the fake registry, either with sessions only or with real supervisors and real
+//! cleaning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,17 +29,17 @@ use crate::worker::state::Facts;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, Cleaner, Workers};
 
-/// A registry with replicas, a state folder and a cleaner, on which agents can be started one after another.
+/// A fake registry with replicas, a state directory and a fake cleaner. Agents can be started on it one after another.
 pub(crate) struct Rig {
     pub(crate) registry: Arc<Registry>,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) cleaner: Arc<Idler>,
     pub(crate) home: tempfile::TempDir,
-    /// How its agents join.
+    /// The credentials with which the rig's agents join the cluster, if any.
     pub(crate) joining: Option<Joining>,
 }
 
-/// An agent without a host: workers and sessions.
+/// An agent that has workers and a session but does not touch the host.
 pub(crate) struct SessionAgent {
     pub(crate) workers: Arc<Workers>,
     stop: CancellationToken,
@@ -56,12 +57,12 @@ impl Rig {
         Rig { registry, replicas: served, cleaner, home, joining: None }
     }
 
-    /// Lets all watches stay where they are, or go on.
+    /// Makes the watches of all replicas stall or resume.
     pub(crate) fn lag(&self, lags: bool) {
         self.replicas.iter().for_each(|replica| replica.faults.lags.store(lags, Ordering::SeqCst));
     }
 
-    /// Starts an agent with these workers of pool `ci`.
+    /// Starts a session-only agent with these workers in pool `ci`, and `slots` concurrent cleaning runs.
     pub(crate) fn start(&self, workers: &[&str], slots: usize) -> SessionAgent {
         self.start_with(workers, slots, Arc::clone(&self.cleaner) as Arc<dyn Cleaner>)
     }
@@ -118,7 +119,7 @@ impl Rig {
 }
 
 impl SessionAgent {
-    /// Stops the agent and waits until all of it has ended, so that its folder can be opened again.
+    /// Stops the agent and waits for all its tasks, so that its state directory can be opened again.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         self.keeping.await.unwrap().unwrap();
@@ -129,7 +130,7 @@ impl SessionAgent {
     }
 }
 
-/// A whole agent on this host, with real supervisors and real cleaning.
+/// A complete agent on this host, with real supervisors and real cleaning.
 pub(crate) struct HostAgent {
     pub(crate) endpoint: String,
     pub(crate) shutdown: CancellationToken,
@@ -138,7 +139,7 @@ pub(crate) struct HostAgent {
 }
 
 impl Rig {
-    /// The configuration of a whole agent with these workers of pool `ci`.
+    /// Returns the configuration of a complete agent with these workers in pool `ci`.
     pub(crate) fn config(&self, workers: &[&str]) -> AgentConfig {
         let worker = |name: &&str| WorkerConfig {
             pool: "ci".into(),
@@ -167,7 +168,7 @@ impl Rig {
 }
 
 impl Drop for Rig {
-    /// Ends what jobs a test has left, and removes their groups, also when it has failed.
+    /// Kills any jobs that the test left behind and removes their cgroups, even if the test failed.
     fn drop(&mut self) {
         let state = self.home.path().join("state");
         if !state.is_dir() {
@@ -189,7 +190,7 @@ impl HostAgent {
         self.ended().await;
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the agent to exit without asking it to.
     pub(crate) async fn ended(self) {
         tokio::time::timeout(Duration::from_secs(10), self.living).await.expect("in time").unwrap().unwrap();
     }

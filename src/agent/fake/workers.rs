@@ -1,4 +1,4 @@
-//! What an agent asks the registry made for tests about its workers: to retire them.
+//! The fake registry's `WorkerService`. Agents use it only to retire their workers.
 
 use remuda_wire::v1;
 use remuda_wire::v1::worker_service_server::WorkerService;

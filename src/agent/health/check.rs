@@ -1,15 +1,15 @@
-//! The whole check of a run: probes one after another, then measures, within one time.
+//! The health check of a cleaning run: it runs the probes in sequence and then measures the host, under one timeout.
 //!
-//! Each try of a probe has its own time, but thresholds multiply that: three failures of twenty probes are a minute. The
-//! worker is out of use for as long as the check takes, so the check as a whole ends within the plan's time too, whatever
-//! its probes are doing then; the receipt names the one that was running.
+//! Each probe attempt has its own timeout, but retries add up: twenty probes that each time out three times take a
+//! minute. The worker is out of service during the check, so the plan also limits the check as a whole. If that limit
+//! is reached, the receipt names the probe that was running.
 //!
-//! Invariants
-//! * One result per probe, in the plan's order; the first that did not pass is the one to blame.
-//! * When the probes' part resolves, what they had started has ended, also where the time was over.
-//! * Measures are taken even when probes have used up the time.
+//! # Invariants
 //!
-//! Never here: what a bad result means for the worker.
+//! * There is one result per probe, in the order of the plan. The first one that did not pass is the cause of the
+//!   failure.
+//! * When the probes finish, every process that they started has ended, even after a timeout.
+//! * The host is measured even if the probes have used up all the time.
 
 use std::time::{Duration, Instant};
 
@@ -25,18 +25,19 @@ use crate::processes::{Target, cut, duration_or, to_wire};
 mod limits {
     use std::time::Duration;
 
-    /// The check of a plan that names no time.
+    /// The timeout of the whole check if the plan does not specify one.
     pub(super) const CHECK: Duration = Duration::from_secs(10);
-    /// What measuring may take where the probes left less: some files of the kernel's are read, but a file system that
-    /// hangs does not answer.
+    /// The minimum time allowed for measuring, even if the probes left less. Measuring only reads a few kernel files,
+    /// but a hung file system can block it.
     pub(super) const MEASURE: Duration = Duration::from_secs(1);
-    /// The first heartbeat of an agent's life may still be under way; later there is always an earlier one.
+    /// How long to wait for the response to the agent's first heartbeat, which is needed to measure latency and clock
+    /// skew.
     pub(super) const FIRST_BEAT: Duration = Duration::from_millis(500);
-    /// Bytes of the detail in the receipt.
+    /// The maximum length of a probe's detail text in the receipt, in bytes.
     pub(super) const DETAIL: usize = 256;
 }
 
-/// One check, from its first probe on.
+/// A health check in progress.
 #[derive(Debug)]
 pub struct Check<'a> {
     plan: &'a CleaningPlan,
@@ -46,7 +47,7 @@ pub struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// A check that begins now.
+    /// Starts a check. Its timeout runs from now.
     pub fn begin(plan: &'a CleaningPlan, target: &'a Target) -> Self {
         let time = duration_or(plan.check_timeout.as_ref(), limits::CHECK);
         Self { plan, target, begun: Instant::now(), time }
@@ -82,23 +83,23 @@ impl<'a> Check<'a> {
         results
     }
 
-    /// A probe that was running when the time was over, once it has ended.
+    /// Marks the result of a probe that was interrupted by the check's timeout as timed out.
     fn out_of_time(&self, result: ProbeResult) -> ProbeResult {
         let detail = format!("killed: still running when health.check_timeout ({:?}) ran out", self.time);
         ProbeResult { passed: false, outcome: Outcome::TimedOut.into(), detail, ..result }
     }
 
-    /// Measures the host as it is for this worker; none where it cannot be measured in time.
+    /// Measures the host for this worker. Returns `None` if measuring fails or times out.
     pub async fn measures(&self) -> Option<Measures> {
         let roots = self.target.roots.clone();
         let worker = roots.worker().to_owned();
         let distance = roots.host().distance();
         distance.first(limits::FIRST_BEAT.min(self.left())).await;
         let folder = roots.folder();
-        // Only reads: a thread that hangs in a file system that does not answer changes nothing.
+        // This only reads, so it is safe to abandon the thread if it hangs in an unresponsive file system.
         let looking = tokio::task::spawn_blocking(move || {
             let measures = measure(&folder)?;
-            // Where they are unknown, only they are absent from the measures.
+            // If the kills cannot be counted, omit them and keep the other measurements.
             let failed = |error: &std::io::Error| {
                 tracing::warn!(worker = roots.worker(), %error, "cannot count out-of-memory kills");
             };
@@ -116,7 +117,7 @@ impl<'a> Check<'a> {
     }
 }
 
-/// The result of a probe that was not tried.
+/// Returns the result for a probe that was not run.
 pub fn skipped(name: &str, why: &str) -> ProbeResult {
     let detail = cut(&format!("not tried: {why}"), limits::DETAIL).to_owned();
     ProbeResult {

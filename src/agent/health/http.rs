@@ -1,16 +1,15 @@
-//! HTTP requests of the agent: one request on a connection of its own, and probes, which follow redirects.
+//! A minimal HTTP client for probes and webhooks. Each request uses its own connection.
 //!
-//! Servers answer for their health behind redirects, too: `/healthz` to `/error`, or to the same path with a slash. What
-//! the last one answers is what counts, as with the kubelet.
+//! Probes follow redirects, because servers redirect health endpoints too, for example from `/healthz` to `/error` or
+//! `/healthz/`. As with the kubelet, the last response decides the result.
 //!
-//! Many of them are a few lines of a script. So the status line is all that an answer must have: what follows may lack its
-//! end or break the rules, and only that of a redirect is read.
+//! Many health endpoints are short scripts, so a response needs only a valid status line. The headers may be malformed
+//! or incomplete, and are read only for redirects.
 //!
-//! Invariants
-//! * A probe sends nothing to another host than its own.
-//! * Of a response only the head is read.
+//! # Invariants
 //!
-//! Never here: the time for it; other kinds of probes.
+//! * A probe never sends a request to a host other than its configured one.
+//! * The body of a response is never read.
 
 use std::io;
 
@@ -24,25 +23,25 @@ use super::probe::{authority, connect};
 mod limits {
     use std::time::Duration;
 
-    /// Redirects of one try.
+    /// The maximum number of redirects in one probe attempt.
     pub(super) const REDIRECTS: usize = 10;
-    /// Bytes that are read of a response.
+    /// The maximum number of bytes read from a response.
     pub(super) const HEAD: u64 = 64 << 10;
-    /// For the headers of a redirect after its status line: some servers never end them.
+    /// How long to wait for the headers of a redirect after its status line. Some servers never finish sending them.
     pub(super) const HEADERS: Duration = Duration::from_millis(300);
 }
 
-/// What counts of a response.
+/// The parts of an HTTP response that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) status: u16,
-    /// The status line, as the server has written it.
+    /// The status line, as the server sent it.
     pub(crate) line: String,
-    /// Where a redirect leads.
+    /// The `Location` header of a redirect.
     location: Option<String>,
 }
 
-/// The bytes of a request. `headers` has those that are its own, each with its end.
+/// Formats an HTTP request without a body. `headers` holds any additional header lines, each ending in CRLF.
 pub(crate) fn request(method: &str, host: &str, path: &str, headers: &str) -> String {
     format!(
         "{method} {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: remuda\r\nAccept: */*\r\nConnection: close\r\n\
@@ -50,7 +49,7 @@ pub(crate) fn request(method: &str, host: &str, path: &str, headers: &str) -> St
     )
 }
 
-/// Sends a request and gives the head of the response.
+/// Sends a request and returns the head of the response.
 pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Head> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = BufReader::new(stream).take(limits::HEAD);
@@ -63,7 +62,7 @@ pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Hea
         };
         let code = line.strip_prefix("HTTP/1.").and_then(|rest| rest.split(' ').nth(1));
         match code.and_then(|code| code.parse::<u16>().ok()) {
-            // Another response follows.
+            // This is an informational response. Skip its headers and read the next one.
             Some(100 | 102..=199) => while next_line(&mut response).await?.is_some_and(|line| !line.is_empty()) {},
             Some(status) => {
                 let location = async { if is_redirect(status) { location(&mut response).await } else { None } };
@@ -81,17 +80,17 @@ fn is_redirect(status: u16) -> bool {
     matches!(status, 301 | 302 | 303 | 307 | 308)
 }
 
-/// The next line without its end; `None` after the last.
+/// Reads the next line and trims its whitespace. Returns `None` at the end of the response.
 async fn next_line(response: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     let read = response.read_until(b'\n', &mut line).await?;
     Ok((read > 0).then(|| line.trim_ascii().to_vec()))
 }
 
-/// The value of this header, if it is text.
+/// Reads the headers and returns the value of `Location`, if it is present and valid UTF-8.
 async fn location(response: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
     loop {
-        // Letters beyond ASCII should be escaped there, and often are not.
+        // Read bytes, because servers often fail to escape non-ASCII characters in this header.
         let line = next_line(response).await.ok()?.filter(|line| !line.is_empty())?;
         let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
         if line[..colon].trim_ascii().eq_ignore_ascii_case(b"location") {
@@ -101,16 +100,16 @@ async fn location(response: &mut (impl AsyncBufRead + Unpin)) -> Option<String> 
     }
 }
 
-/// A plain HTTP URL to send a GET to.
+/// An `http://` URL that a probe requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Url {
     host: String,
     port: u32,
-    /// With the query.
+    /// The path, including the query string.
     path: String,
 }
 
-/// One try: the last answer's status line, as a success or a failure.
+/// Makes one attempt of an HTTP probe. Both the success and the error describe the final response.
 pub(super) async fn http_try(http: &HttpProbe) -> Result<String, String> {
     let path = if http.path.is_empty() { "/" } else { &http.path };
     if path.chars().any(|c| c.is_ascii_control() || c == ' ') || !path.starts_with('/') {
@@ -134,13 +133,14 @@ pub(super) async fn http_try(http: &HttpProbe) -> Result<String, String> {
 
 async fn get(url: &Url) -> Result<Head, String> {
     let stream = connect(&url.host, url.port).await?;
-    // The path goes as it was written: a script may compare it as text.
+    // Send the path exactly as configured, because a script may compare it as text.
     let request = request("GET", &authority(&url.host, url.port), &url.path, "");
     send(stream, &request).await.map_err(|error| error.to_string())
 }
 
 impl Url {
-    /// Where a redirect leads from here; none where that is another host, or no plain HTTP.
+    /// Resolves a redirect's `location` against this URL. Returns `None` if it is invalid, on another host, or not
+    /// plain HTTP.
     fn to(&self, location: &str) -> Option<Self> {
         let location = location.split('#').next().unwrap_or_default();
         if location.chars().any(|c| c.is_ascii_control() || c == ' ') {
@@ -185,7 +185,7 @@ mod tests {
         assert_eq!((head.status, head.line.as_str()), (200, "HTTP/1.1 200 Fine"));
     }
 
-    /// Probes a server that says this, and then closes the connection or goes on holding it.
+    /// Probes a server that sends `response` and then either closes the connection or keeps it open.
     async fn probed(answer: &[u8], closes: bool) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port().into();

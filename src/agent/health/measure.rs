@@ -1,13 +1,12 @@
-//! The host's measures, in integers.
+//! Measures the host's disk, memory and CPU.
 //!
-//! Runnable tasks are counted now, not by the load average, which still speaks of the job that has just ended. Memory is
-//! what the agent's cgroup may still take, where that is less than the host has: in a container the kernel shows the
-//! whole machine's.
+//! Runnable tasks are counted at the moment of measurement, because the load average still reflects the job that has
+//! just ended. Available memory is capped by the limits of the agent's cgroup, because inside a container the kernel
+//! reports the memory of the whole machine.
 //!
-//! Invariants
-//! * No floating point: decimals of the kernel are read as digits.
+//! # Invariants
 //!
-//! Never here: what is too little or too much.
+//! * No floating point is used. The kernel's decimal numbers are parsed as scaled integers.
 
 use std::io;
 use std::path::Path;
@@ -19,10 +18,12 @@ use rustix::io::Errno;
 use super::memory::memory_left;
 use crate::os::kernel;
 
-/// Measures the host, and the filesystem that `folder` is on.
+/// Measures the host and the file system that contains `directory`.
 ///
 /// # Errors
-/// Where the kernel does not say what it should.
+///
+/// Returns an error if the file system cannot be queried, or if a file in `/proc` is unreadable or has an unexpected
+/// format.
 pub fn measure(folder: &Path) -> io::Result<Measures> {
     let disk = rustix::fs::statvfs(folder)?;
     let (runnable, cpus) = runnable(&kernel::text("/proc/stat")?).ok_or_else(|| unreadable("/proc/stat"))?;
@@ -35,7 +36,7 @@ pub fn measure(folder: &Path) -> io::Result<Measures> {
         disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
         inodes_free_permille: permille(disk.f_favail, disk.f_files),
         memory_available_bytes: memory.min(memory_left().unwrap_or(u64::MAX)),
-        // This thread is one of them.
+        // Do not count the current thread.
         runnable_per_cpu_permille: small(runnable.saturating_sub(1) * 1000 / cpus),
         cpu_pressure_centipercent: pressure("cpu"),
         memory_pressure_centipercent: pressure("memory"),
@@ -51,7 +52,7 @@ fn unreadable(file: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{file} has an unexpected format"))
 }
 
-/// `part` of `whole` in thousandths; all of it where there is nothing to count.
+/// Returns `part` as thousandths of `whole`, or 1000 if `whole` is zero.
 fn permille(part: u64, whole: u64) -> u32 {
     match whole {
         0 => 1000,
@@ -63,7 +64,7 @@ fn small(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Runnable tasks, and CPUs, of /proc/stat.
+/// Parses the number of runnable tasks and the number of CPUs from `/proc/stat`.
 fn runnable(stat: &str) -> Option<(u64, u64)> {
     let running = stat.lines().find_map(|line| line.strip_prefix("procs_running "))?.trim().parse().ok()?;
     let is_cpu =
@@ -72,29 +73,32 @@ fn runnable(stat: &str) -> Option<(u64, u64)> {
     Some((running, cpus.max(1)))
 }
 
-/// A line of /proc/meminfo, in KiB.
+/// Returns the value of a field of `/proc/meminfo`, in KiB.
 fn kibibytes(meminfo: &str, name: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
-/// How much of the swap space is used; none of it where there is none.
+/// Returns the share of swap space in use, in thousandths. It is zero if the host has no swap.
 fn swap_used(meminfo: &str) -> Option<u32> {
     let (whole, free) = (kibibytes(meminfo, "SwapTotal")?, kibibytes(meminfo, "SwapFree")?);
     Some(if whole == 0 { 0 } else { permille(whole.saturating_sub(free), whole) })
 }
 
-/// Whether the file system of a folder cannot be written: it is mounted so, or refuses a file that has no name (and so
-/// leaves nothing, whenever this process dies). A disk that fails makes the kernel say either.
+/// Returns `true` if the directory's file system is mounted read-only or rejects a write. A failing disk can cause
+/// either.
+///
+/// The test write uses an unnamed temporary file, so nothing is left behind if this process dies.
 fn read_only(folder: &Path, flags: StatVfsMountFlags) -> bool {
     let nameless = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let tried = rustix::fs::open(folder, nameless, Mode::RUSR | Mode::WUSR)
         .and_then(|file| rustix::io::write(&file, b"x").map(drop));
-    // Other errors are a full disk's, which other measures tell, or of a file system without nameless files.
+    // Other errors mean that the disk is full, which other measurements report, or that the file system does not
+    // support `O_TMPFILE`.
     flags.contains(StatVfsMountFlags::RDONLY) || matches!(tried, Err(Errno::ROFS | Errno::IO))
 }
 
-/// "some avg10" in units of 0.01 %; none where the kernel has none.
+/// Returns the `some avg10` pressure of a resource in units of 0.01%, or `None` if the kernel does not report it.
 fn pressure(what: &str) -> Option<u32> {
     let text = kernel::text(format!("/proc/pressure/{what}")).ok()?;
     some_avg10(&text)
@@ -106,7 +110,7 @@ fn some_avg10(text: &str) -> Option<u32> {
     decimal(value, 2).map(small)
 }
 
-/// `12.34` with that many digits after the point, as an integer.
+/// Parses a decimal number as an integer scaled by `10^digits`. For example, `12.34` with two digits is 1234.
 fn decimal(text: &str, digits: usize) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fraction: String = fraction.chars().chain(std::iter::repeat('0')).take(digits).collect();

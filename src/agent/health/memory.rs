@@ -1,31 +1,31 @@
-//! What the limits of cgroups leave of the host's memory: in a container the kernel shows the whole machine's.
-//!
-//! Never here: the host's own measure.
+//! Computes how much memory the agent's cgroup limits still allow. Inside a container, `/proc/meminfo` shows the whole
+//! machine's memory.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use crate::os::{cgroup, kernel, mounts};
 
-/// What of their memory limits this process's group and those around it have left; none without a limit.
+/// Returns the memory still available under the limits of this process's cgroup and its ancestors, or `None` if there
+/// is no limit.
 pub(super) fn memory_left() -> Option<u64> {
-    // Neither changes for a process, and a host may have thousands of mounts.
+    // Cache both paths. They do not change, and a host may have thousands of mounts to search.
     static OWN: OnceLock<Option<(PathBuf, PathBuf)>> = OnceLock::new();
     let own = OWN.get_or_init(|| {
         let root = mounts::read().ok()?.into_iter().find(|mount| mount.kind == b"cgroup2")?.point;
-        // A container sees its own group as the root.
+        // Inside a container, the process's own cgroup appears as the root.
         let own = root.join(cgroup::own_group().unwrap_or_default());
         Some((root, own))
     });
     own.as_ref().and_then(|(root, own)| memory_left_in(root, own))
 }
 
-/// The least that any group from this one up to the mount's root has left. The page cache of files counts as free: the
-/// kernel takes it back before it kills.
+/// Returns the smallest amount of memory left in any cgroup from `own` up to `root`. The page cache counts as free,
+/// because the kernel reclaims it before it kills a process.
 fn memory_left_in(root: &Path, own: &Path) -> Option<u64> {
     let number = |group: &Path, name: &str| kernel::text(group.join(name)).ok()?.trim().parse::<u64>().ok();
     let left = |group: &Path| {
-        // `max` is no number: no limit.
+        // The value `max` means no limit, and does not parse as a number.
         let limit = number(group, "memory.max")?;
         let stat = kernel::text(group.join("memory.stat")).unwrap_or_default();
         let words = stat.lines().filter_map(|line| line.split_once(' '));

@@ -1,10 +1,10 @@
-//! Whether a host and a worker are fit for the next job: measures and probes.
+//! Health checks, which determine whether a host and a worker are fit for the next job.
 //!
-//! Measures are integers read from the kernel, or from what the replicas answer to heartbeats, compared with thresholds
-//! where the receipt is judged. Probes ask what the pool's owner asks; each try has its time, and so has the check as a
-//! whole; one that hangs is killed and named.
+//! Measurements are integers that come from the kernel or from heartbeat responses. Probes are checks that the pool's
+//! owner configures. Each probe attempt has a timeout, as does the whole check, and a probe that hangs is killed and
+//! named in the receipt.
 //!
-//! Never here: thresholds and verdicts.
+//! The agent only collects results. The registry compares them with the pool's thresholds.
 
 mod check;
 pub(crate) mod http;

@@ -1,17 +1,16 @@
-//! Probes: tcp, http, exec and grpc, with the fields that Kubernetes has.
+//! Runs TCP, HTTP, exec and gRPC probes, which have the same fields as Kubernetes probes.
 //!
-//! Tries follow each other until enough in a row succeeded or failed. Between tries within a return there are at most
-//! 100 ms: a worker that waits ten seconds to be believed is idle for ten seconds.
+//! A probe is repeated until it reaches its threshold of consecutive successes or failures. Attempts are at most 100 ms
+//! apart, because the worker is idle until the probe is decided.
 //!
-//! An exec probe may be a plugin as node-problem-detector has them. Its UNKNOWN is distinguished from a finding: then
-//! an operator looks at the plugin, not at the worker.
+//! An exec probe can be a node-problem-detector plugin. A plugin's UNKNOWN result is reported separately from a
+//! failure, because it points the operator at the plugin instead of the worker.
 //!
-//! Invariants
-//! * A plugin's UNKNOWN is never a success; it counts among the failures in a row.
-//! * Every try ends by its timeout; what an exec probe had started is killed by then.
-//! * A probe that neither passes nor fails for long has failed.
+//! # Invariants
 //!
-//! Never here: what a failed probe means for the worker.
+//! * A plugin's UNKNOWN result is never a success. It counts toward the consecutive failures.
+//! * Every attempt ends by its timeout, and the processes of an exec probe have been killed by then.
+//! * A probe that keeps flapping without reaching either threshold fails.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -32,27 +31,27 @@ use crate::processes::{Target, command, cut, duration_or, to_wire};
 mod limits {
     use std::time::Duration;
 
-    /// Kubernetes' defaults.
+    /// The default probe settings, which are the same as in Kubernetes.
     pub(super) const PERIOD: Duration = Duration::from_secs(10);
     pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
     pub(super) const SUCCESSES: u32 = 1;
     pub(super) const FAILURES: u32 = 3;
-    /// The longest time between tries within a return.
+    /// The maximum delay between two attempts of a probe.
     pub(super) const BETWEEN: Duration = Duration::from_millis(100);
-    /// Tries of a probe that flaps.
+    /// The maximum number of attempts, which ends a probe that keeps flapping.
     pub(super) const TRIES: u32 = 60;
-    /// Bytes of the detail in the receipt.
+    /// The maximum length of a probe's detail text in the receipt, in bytes.
     pub(super) const DETAIL: usize = 256;
 }
 
-/// Why a try did not succeed, and what it said.
+/// The way in which a probe attempt failed, with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Fault {
-    /// It found that something is wrong.
+    /// The probe found a problem.
     Failed(String),
-    /// It had to be killed, or did not answer.
+    /// The probe timed out.
     Hung(String),
-    /// It could not tell.
+    /// The plugin could not determine whether the worker is healthy.
     Unknown(String),
 }
 
@@ -78,7 +77,7 @@ impl From<String> for Fault {
     }
 }
 
-/// Runs a probe of the target's plan. Returns soon when cancelled, with a failure that says so.
+/// Runs one probe, including its retries. If cancelled, returns promptly with a failed result.
 pub(super) async fn probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
     let begun = Instant::now();
     let (outcome, detail) = tries(probe, target, cancel).await;
@@ -87,7 +86,8 @@ pub(super) async fn probe(probe: &Probe, target: &Target, cancel: &CancellationT
     ProbeResult { name: probe.name.clone(), passed, took, detail, outcome: outcome.into() }
 }
 
-/// Of failures in a row the surest gives the outcome: one that found something, else one that hung.
+/// Returns the more conclusive of two failures. A definite failure outranks a timeout, which outranks an unknown
+/// result.
 fn surer(one: Outcome, other: Outcome) -> Outcome {
     let sureness = |outcome: &Outcome| match outcome {
         Outcome::Failed => 2,
@@ -130,7 +130,7 @@ async fn tries(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (O
     (Outcome::Failed, format!("neither passed nor failed in {} tries; last: {last}", limits::TRIES))
 }
 
-/// One try: what was seen, as a success or a failure.
+/// Makes one attempt of a probe. Both the success and the error describe what was observed.
 async fn attempt(
     probe: &Probe,
     target: &Target,
@@ -148,7 +148,7 @@ async fn attempt(
         }
     };
     if matches!(&probe.action, Some(Action::Exec(_))) {
-        // Keeps its own time, since what it started must be killed and waited for.
+        // An exec probe enforces its own timeout, because it must kill its processes and wait for them.
         return tried.await;
     }
     tokio::select! {
@@ -178,7 +178,7 @@ pub(super) fn host_or_local(host: &str) -> &str {
     if host.is_empty() { "127.0.0.1" } else { host }
 }
 
-/// The host as part of a URL.
+/// Formats `host:port` for use in a URL, with brackets around an IPv6 address.
 pub(super) fn authority(host: &str, port: u32) -> String {
     let host = host_or_local(host);
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -214,7 +214,8 @@ async fn exec_try(
     }
 }
 
-/// What a command's end says. One that leaves what cannot be ended has failed, whatever its status.
+/// Interprets the result of an exec probe. It fails, regardless of its exit status, if it left processes that could not
+/// be killed.
 fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, Fault> {
     let command = || exec.command.join(" ");
     if ran.left > 0 {
@@ -230,8 +231,10 @@ fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: b
     }
 }
 
-/// node-problem-detector's exit codes: 0 OK, 1 NONOK, 2 UNKNOWN, and all else too. The message is the first line of the
-/// standard output; one that could not tell may have said why elsewhere.
+/// Interprets a node-problem-detector exit code: 0 is OK, 1 is NONOK, and anything else is UNKNOWN.
+///
+/// The message is the first line of standard output. For an unexpected exit status, it is the command's output, which
+/// may explain the problem.
 fn plugin_verdict(status: ExitStatus, ran: &CommandResult) -> Result<String, Fault> {
     let message = ran.head.trim().lines().next().unwrap_or_default().trim();
     match status.code() {

@@ -1,19 +1,19 @@
-//! The folders of ended jobs, with their commands and output, and the bounds on them.
+//! The archive of ended jobs, which keeps their commands and output within size and age limits.
 //!
 //! ```text
-//! <state>/jobs/<epoch>/job.json          whose it was, and its commands
-//!                      out.N, err.N      output of the lease's own command, from byte N on
-//!                      executions/<id>/  the same of commands with an id
-//!                      unread            it was detached, and nobody has read it yet
+//! <state>/jobs/<epoch>/job.json          the job's owner and commands
+//!                      out.N, err.N      output of the lease's main command, starting at byte N
+//!                      executions/<id>/  output of commands that have an ID
+//!                      unread            present if the job was detached and has not been read yet
 //! ```
 //!
-//! Where there is too much the oldest go first, but those that failed after the others, as long as they take up less than half.
-//! Unread jobs count against the same bounds, and are deleted only when no other job is left.
+//! When the archive is over its limits, the oldest jobs are deleted first. Failed jobs are kept in preference to
+//! successful ones, as long as they take up at most half of the limit. Unread jobs count toward the same limits, but
+//! are deleted only when no other job is left. `supervisor::commands` writes the contents of each job's directory.
 //!
-//! Invariants
-//! * Only the agent's user can enter it, and nothing is kept where jobs could.
+//! # Invariants
 //!
-//! Never here: what is in a job's folder; see `supervisor::commands`.
+//! * Only the agent's user can access the archive. Nothing is archived if jobs run as that user and could read it.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -26,20 +26,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::record;
 
-/// The record in a job's folder.
+/// The name of the record file in an archived job's directory.
 pub(crate) const RECORD: &str = "job.json";
 const UNREAD: &str = "unread";
-/// All jobs together may take so many times what is kept of one stream.
+/// The archive's size limit, as a multiple of the limit for one output stream.
 const STREAMS: u64 = 16;
-/// Jobs, however small: an agent that starts reads the record of each.
+/// The maximum number of archived jobs, regardless of size. The agent reads every job's record after a restart.
 const JOBS: usize = 10_000;
 
-/// What the bounds go by: a part of each record.
+/// The fields of a job's record that determine when it is deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Weight {
-    /// When it was kept, in seconds since 1970.
+    /// The time at which the job was archived, in seconds since the Unix epoch.
     pub(crate) ended: u64,
-    /// What it takes of the disk.
+    /// The disk space that the job uses.
     pub(crate) bytes: u64,
     pub(crate) inodes: u64,
     pub(crate) failed: bool,
@@ -54,7 +54,7 @@ struct Kept {
 /// How much free space the archive's disk has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskSpace {
-    /// Only the archive's own bounds apply.
+    /// There is enough space, so only the archive's own limits apply.
     Enough,
     /// The next job may run out of space. Jobs that are not waiting to be read are deleted.
     Low,
@@ -62,29 +62,31 @@ pub(crate) enum DiskSpace {
     Critical,
 }
 
-/// The ended jobs of a host.
+/// The archive of a host's ended jobs.
 #[derive(Debug)]
 pub(crate) struct Archive {
     folder: PathBuf,
     bytes: u64,
     age: Duration,
-    /// By epoch; read from the disk when it is first needed.
+    /// The archived jobs by epoch, loaded from disk on first use.
     index: Mutex<Option<BTreeMap<u64, Kept>>>,
 }
 
 impl Archive {
-    /// That of a state folder, whose jobs keep so many bytes of each stream, for so long.
+    /// Creates the archive for a state directory. `stream_bytes` is the limit for one output stream, and `max_age` the
+    /// retention time.
     pub(super) fn new(state: &Path, stream_bytes: u64, age: Duration) -> Self {
         let bytes = stream_bytes.saturating_mul(STREAMS);
         Self { folder: state.join("jobs"), bytes, age, index: Mutex::default() }
     }
 
-    /// The folder of a job, whether it is there or not.
+    /// Returns the path of a job's directory, which may not exist.
     pub(crate) fn folder_of(&self, epoch: u64) -> PathBuf {
         self.folder.join(epoch.to_string())
     }
 
-    /// Takes a job in. `fill` gets its folder, writes the record there, and may be repeated.
+    /// Adds a job to the archive. `fill` receives the job's directory and writes the record there. It must be safe to
+    /// repeat.
     pub(crate) fn add(
         &self,
         epoch: u64,
@@ -98,25 +100,25 @@ impl Archive {
             }
             fill(&folder)
         });
-        // Without a weight it is the oldest, and goes at once.
+        // After a failure, the default weight makes this the oldest job, so the next trim deletes it.
         let weight = *filled.as_ref().unwrap_or(&Weight::default());
         index.insert(epoch, Kept { weight, unread });
         filled.map(drop)
     }
 
-    /// Takes note that somebody has what a detached job has left.
+    /// Records that a client has read the output of a detached job.
     pub(crate) fn mark_read(&self, epoch: u64) {
         if let Some(kept) = self.index().get_mut(&epoch).filter(|kept| kept.unread) {
             kept.unread = fs::remove_file(self.folder_of(epoch).join(UNREAD)).is_err();
         }
     }
 
-    /// Bytes and inodes that all take.
+    /// Returns the total bytes and inodes that archived jobs use.
     pub(crate) fn usage(&self) -> (u64, u64) {
         self.index().values().fold((0, 0), |sum, kept| (sum.0 + kept.weight.bytes, sum.1 + kept.weight.inodes))
     }
 
-    /// Deletes what is too old or too much, and further jobs for as long as the disk is short.
+    /// Deletes jobs that exceed the retention limits, and keeps deleting while disk space is low.
     pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpace>) -> io::Result<()> {
         let oldest = now().saturating_sub(self.age.as_secs());
         loop {
@@ -148,17 +150,20 @@ impl Archive {
     }
 }
 
-/// Makes a folder in the archive, with those above it.
+/// Creates a directory and its parents, accessible only to the agent's user.
 pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// Seconds since 1970.
+/// Returns the current time in seconds since the Unix epoch.
 pub(crate) fn now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// The job to delete next, if any: one that ended at `oldest` or before, or one beyond so many bytes and jobs.
+/// Returns the epoch of the next job to delete, or `None` if no job needs to be deleted.
+///
+/// Jobs that ended at or before `oldest` come first. Others are deleted if the archive exceeds `bytes` or `jobs`, or if
+/// disk space is low.
 fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usize), space: DiskSpace) -> Option<u64> {
     if let Some((epoch, _)) = index.iter().find(|(_, kept)| kept.weight.ended <= oldest) {
         return Some(*epoch);
@@ -181,7 +186,8 @@ fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usi
 mod tests {
     use super::*;
 
-    /// Jobs as letters, the oldest first, of ten bytes each: fine, Failed, unread. What is left of them.
+    /// Trims an archive and returns the remaining jobs. Each character is a ten-byte job, oldest first: `u` is unread,
+    /// and an uppercase letter is a failed job.
     fn left(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
         let kept = |(ended, letter): (u64, char)| {
             let weight = Weight { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };

@@ -1,17 +1,17 @@
-//! What this host lets the agent do, found out by trying.
+//! Detects which isolation and cleanup features this host supports, by trying each of them.
 //!
-//! Each facility has a name. What is there is reported as a capability of the session, what is not as a missing one, also
-//! in every receipt, together with the way in which the agent makes up for it. A facility can be declared absent with
-//! `REMUDA_WITHOUT=cgroup,openat2`, so that the ways round are tried on hosts that have everything.
+//! The agent reports the supported and the missing capabilities when it opens a session. Every receipt also lists the
+//! missing ones, with the fallback that the agent uses for each. To test the fallbacks on a host that supports
+//! everything, disable capabilities with a variable such as `REMUDA_WITHOUT=cgroup,openat2`.
 //!
-//! Invariants
-//! * A capability is present only if a probe of it succeeded in this process.
-//! * The lists are sorted; their union is always [`NAMES`].
+//! `shm` and `ipc`, the ability to remove POSIX shared memory and System V objects, are derived from other
+//! capabilities. Such an object is identified only by its owner, so it can be cleaned up only if the worker has a
+//! dedicated user or the job has its own namespaces.
 //!
-//! `shm` and `ipc`, the removal of POSIX shared memory and of System V objects, follow from the others: such a thing has an
-//! owner and nothing else, so it is a worker's only if the worker has a user of its own, or ends with namespaces.
+//! # Invariants
 //!
-//! Never here: deciding what to do about it; that is the plan's.
+//! * A capability is present only if this process has tested it successfully.
+//! * The lists of present and missing capabilities are sorted, and together they always equal [`NAMES`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use rustix::process::PidfdFlags;
 use crate::os::cgroup;
 use crate::sandbox::{JobDefaults, keyrings};
 
-/// Every capability, sorted.
+/// The names of all capabilities, sorted.
 pub const NAMES: &[&str] = &[
     "cgroup",
     "cgroup-kill",
@@ -37,10 +37,10 @@ pub const NAMES: &[&str] = &[
     "subreaper",
 ];
 
-/// Where the remover of System V objects is looked for, whatever the agent's PATH.
+/// The paths at which to look for `ipcrm`. The agent's `PATH` is not used.
 const IPC_REMOVERS: [&str; 3] = ["/usr/bin/ipcrm", "/bin/ipcrm", "/usr/local/bin/ipcrm"];
 
-/// Facilities that are to be taken as absent.
+/// Options for opening a host: the capabilities to disable, the user ID range and the defaults for jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Switches {
     without: Vec<String>,
@@ -49,7 +49,7 @@ pub struct Switches {
 }
 
 impl Switches {
-    /// Takes these facilities as absent; unknown names are an error that names them.
+    /// Creates options that disable the named capabilities. Returns an error message if a name is unknown.
     pub fn without<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
         let without: Vec<String> = names.into_iter().map(str::to_owned).collect();
         match without.iter().find(|name| !NAMES.contains(&name.as_str())) {
@@ -58,17 +58,17 @@ impl Switches {
         }
     }
 
-    /// The same, with users for jobs from this number on.
+    /// Sets the first user ID for jobs.
     pub fn with_uids_from(self, uids_from: Option<u32>) -> Self {
         Self { uids_from, ..self }
     }
 
-    /// Where the numbers of users for jobs are to begin; none leaves it to the agent.
+    /// Returns the first user ID for jobs, or `None` if the agent should pick a range.
     pub fn uids_from(&self) -> Option<u32> {
         self.uids_from
     }
 
-    /// The same, with what the operator gives jobs.
+    /// Sets the defaults that the operator has configured for jobs.
     pub(crate) fn with_job_defaults(self, job_defaults: JobDefaults) -> Self {
         Self { job_defaults, ..self }
     }
@@ -82,34 +82,36 @@ impl Switches {
     }
 }
 
-/// What this host lets the agent do.
+/// The isolation and cleanup features that this host supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The agent runs as root.
+    /// Whether the agent runs as root.
     pub root: bool,
-    /// A folder of cgroup v2 in which the agent can make groups.
+    /// The cgroup v2 directory in which the agent can create cgroups, if there is one.
     pub cgroup: Option<PathBuf>,
-    /// A group is killed by one write (Linux 5.14).
+    /// Whether a whole cgroup can be killed with a single write to `cgroup.kill` (Linux 5.14).
     pub cgroup_kill: bool,
-    /// Paths are opened beneath a folder and without symlinks by the kernel (Linux 5.6).
+    /// Whether the kernel can resolve paths beneath a directory without following symlinks (Linux 5.6).
     pub openat2: bool,
-    /// Processes are signalled through a handle, so that a reused pid is never hit (Linux 5.3).
+    /// Whether processes can be signalled through a pidfd, which is safe against PID reuse (Linux 5.3).
     pub pidfd: bool,
-    /// Orphans of a job fall to its supervisor.
+    /// Whether a job's orphaned processes are reparented to its supervisor.
     pub subreaper: bool,
-    /// Each worker's jobs have a user of their own.
+    /// Whether each worker's jobs run as a dedicated user.
     pub own_uid: bool,
-    /// Jobs have namespaces of their own for mounts, processes and IPC.
+    /// Whether jobs get their own mount, PID and IPC namespaces.
     pub namespaces: bool,
-    /// System V objects of a job are removed.
+    /// Whether a job's System V IPC objects can be removed.
     pub ipc: bool,
-    /// Jobs can leave no keys in the kernel.
+    /// Whether jobs can be prevented from leaving keys in the kernel's keyrings.
     pub keyrings: bool,
 }
 
 impl Capabilities {
-    /// Tries everything that `switches` allows. `base` is the cgroup folder chosen before, if there was one; `contain`
-    /// tries a containment with a user of its own, with namespaces, or with both.
+    /// Tests every capability that `switches` does not disable.
+    ///
+    /// `base` is the cgroup directory that was chosen earlier, if any. `contain(own_uid, namespaces)` tests one
+    /// combination of containment mechanisms.
     pub fn detect(switches: &Switches, base: Option<&Path>, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> Self {
         let root = switches.allows("root") && rustix::process::geteuid().is_root();
         let (own_uid, namespaces) =
@@ -120,7 +122,7 @@ impl Capabilities {
             root,
             own_uid,
             namespaces,
-            // Refused together with new rights, which an agent's user in full has.
+            // Keyrings are blocked together with gaining new privileges, which is allowed when `own-uid` is disabled.
             keyrings: switches.allows("keyrings") && switches.allows("own-uid") && keyrings::can_refuse(),
             ipc: switches.allows("ipc") && (namespaces || (own_uid && ipc_remover().is_some())),
             cgroup_kill: switches.allows("cgroup-kill") && kill,
@@ -131,17 +133,17 @@ impl Capabilities {
         }
     }
 
-    /// Names of what the host can do, sorted.
+    /// Returns the sorted names of the supported capabilities.
     pub fn present(&self) -> Vec<String> {
         self.listed(true)
     }
 
-    /// Names of what the host cannot do, sorted.
+    /// Returns the sorted names of the missing capabilities.
     pub fn missing(&self) -> Vec<String> {
         self.listed(false)
     }
 
-    /// What is missing with the way in which it is made up for, one line each, sorted; for receipts.
+    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
     pub fn shortfalls(&self) -> Vec<String> {
         let shortfalls = self.missing().into_iter().map(|name| match substitute(&name) {
             Some(substitute) => format!("{name}: {substitute}"),
@@ -189,9 +191,9 @@ fn substitute(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The strongest containment that works: with a user, with namespaces.
+/// Returns the strongest containment that works, as `(own_uid, namespaces)`.
 fn containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> (bool, bool) {
-    // A user of its own is worth more than namespaces in which a job is root.
+    // Prefer a dedicated user alone to namespaces alone, in which the job would run as root.
     let ways = [(own_uid, namespaces), (own_uid, false), (false, namespaces)];
     let works = |(own_uid, namespaces): &(bool, bool)| match contain(*own_uid, *namespaces) {
         Ok(()) => true,
@@ -210,7 +212,7 @@ fn containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> 
     ways.into_iter().find(works).unwrap_or_default()
 }
 
-/// The program that removes System V objects, if the host has it.
+/// Returns the path of `ipcrm`, or `None` if it is not installed.
 pub(crate) fn ipc_remover() -> Option<PathBuf> {
     IPC_REMOVERS.iter().map(PathBuf::from).find(|path| path.is_file())
 }
@@ -256,7 +258,7 @@ mod tests {
     #[test]
     fn the_strongest_containment_that_works_is_taken() {
         let refused = || Err(io::Error::other("not here"));
-        // What works of: both, the user alone, namespaces alone.
+        // Each case lists whether these work: both mechanisms, the user alone, and namespaces alone.
         let cases = [
             ([true, true, true], (true, true)),
             ([false, true, true], (true, false)),

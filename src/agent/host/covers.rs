@@ -1,13 +1,13 @@
-//! Whether a worker's folders are where they were: what a job mounted over them is found, and the operator's is known.
+//! Detects mounts that a job placed over a worker's directories. Mounts made before the first job are allowed.
 //!
-//! A mount over a folder hides it: a scan then shows none of the leases, and cleaning would empty a folder of others.
-//! Mounts at the folders themselves are counted when a worker is first served, before it has had a job, and the counts are
-//! kept in the state folder, which the state folder's own descriptor vouches for.
+//! Such a mount, called a cover, hides the directory. A scan would then find no leases, and cleaning would delete
+//! someone else's files. The operator's own mounts are counted when the agent first serves a worker, before it has had
+//! a job. The counts are saved in the state directory, whose identity is verified through a descriptor that the agent
+//! keeps open.
 //!
-//! Invariants
-//! * Nothing is made in a cover.
+//! # Invariants
 //!
-//! Never here: unmounting.
+//! * No directory is created inside a cover.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
@@ -21,10 +21,10 @@ use crate::os::mounts::Mount;
 use crate::os::{mounts, open, record};
 
 impl Host {
-    /// Fails when the state folder's path does not lead to the folder that was opened: something was mounted over it, or
-    /// it was moved.
+    /// Returns an error if the state directory's path no longer leads to the directory that was opened, because it was
+    /// moved or covered by a mount.
     pub(crate) fn in_place(&self) -> io::Result<()> {
-        // Each step of a cleaning run asks.
+        // Fast path, because every step of a cleaning run calls this.
         if open::leads_to(&self.state, self.anchor.as_fd()) {
             return Ok(());
         }
@@ -39,7 +39,7 @@ impl Host {
         Err(io::Error::other(words))
     }
 
-    /// Takes the mounts at a folder as the operator's, unless it is known already which are.
+    /// Records the current mounts on a directory as the operator's, unless its mounts have already been recorded.
     pub(super) fn give(&self, folder: &Path) -> io::Result<()> {
         let point = mounts::shown(folder);
         let mut given = locked(&self.given);
@@ -53,7 +53,7 @@ impl Host {
 }
 
 impl Roots {
-    /// What is mounted over the worker's own folders and is not the operator's, the latest first.
+    /// Returns the mounts over the worker's directories that are not the operator's, newest first.
     pub(crate) fn covers(&self) -> io::Result<Vec<Mount>> {
         let folder = self.folder();
         let workers = self.host.state.join("workers");
@@ -65,14 +65,14 @@ impl Roots {
         Ok(mounts::beyond(found, &locked(&self.host.given)))
     }
 
-    /// Whether the worker's own folders are there, open and under no mount.
+    /// Returns `true` if the worker's directories exist, are accessible and are not covered by a mount.
     pub(crate) fn are_open(&self) -> bool {
         let folder = self.folder();
         mounts::is_open_folder(&folder) && PARTS.iter().all(|part| mounts::is_open_folder(&folder.join(part)))
     }
 
-    /// Opens the worker's own folders to their owner again, as far as that is possible. Without it an agent that is not
-    /// root could not even read which leases there are.
+    /// Restores the owner's permissions on the worker's directories where possible. Otherwise an unprivileged agent
+    /// could not even list the leases.
     fn reach(&self) {
         let parts = PARTS.iter().map(|part| self.folder().join(part));
         for folder in std::iter::once(self.folder()).chain(parts) {
@@ -86,13 +86,13 @@ impl Roots {
         }
     }
 
-    /// Makes the worker's folders where they are missing, unless something covers them.
+    /// Creates any of the worker's directories that are missing, unless a mount covers them.
     pub(crate) fn make(&self) -> io::Result<()> {
-        // Each call for the worker asks, and mostly all are there.
+        // Fast path: this is called for every operation on the worker, and the directories usually exist.
         if self.are_open() {
             return Ok(());
         }
-        // A job with the agent's own user may have closed them.
+        // A job that runs as the agent's user may have removed their permissions.
         self.reach();
         let missing = |part: &&&str| !self.folder().join(part).is_dir();
         if PARTS.iter().any(|part| missing(&part)) && self.covers()?.is_empty() {
@@ -109,7 +109,7 @@ pub(super) fn open(folder: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(folder, flags, Mode::empty())?)
 }
 
-/// Nothing that is done under these locks can leave what they guard half changed.
+/// Locks a mutex and ignores poisoning. No code that holds these locks can leave the data in an inconsistent state.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

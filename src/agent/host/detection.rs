@@ -1,14 +1,12 @@
-//! What the host can do and who its jobs are, as it was found out.
+//! Detects the host's capabilities and the user IDs for jobs, and retries if a temporary problem gets in the way.
 //!
-//! It is found out by doing it in the agent's folder. That may fail for a reason that passes: the disk is full, or there
-//! is no memory left. What was not refused for another reason is taken to work; before the next job it is tried again.
-//! Until then nothing is started: a job never gets less containment because of what was in the way when its agent was
-//! started.
+//! Containment is tested by trying it in the state directory. A test can fail for a temporary reason, such as a full
+//! disk or a lack of memory. The mechanism is then assumed to work, and is tested again before the next job. No job
+//! starts until the result is conclusive, so a temporary problem at startup never weakens a job's containment.
 //!
-//! Invariants
-//! * What is known for sure stays as it is for the agent's life.
+//! # Invariants
 //!
-//! Never here: how a job is contained.
+//! * A conclusive result does not change while the agent is running.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -25,25 +23,27 @@ use crate::os::record;
 use crate::sandbox;
 use crate::sandbox::{Launcher, trial};
 
-/// Bytes that a disk with room for a trial takes.
+/// The number of bytes written to test whether the disk has enough space for a containment test.
 const ROOM: usize = 64 << 10;
-/// Files that it takes at least. A trial that has failed for want of them has just given some back.
+/// The minimum number of free inodes for a containment test. It is above zero because a test that ran out of inodes has
+/// just freed some.
 const FILES: u64 = 256;
 
-/// What was found out.
+/// The result of detecting the host's capabilities.
 #[derive(Debug)]
 pub(super) struct Detection {
     pub(super) capabilities: Capabilities,
-    /// The users of the workers' jobs; none where these have the agent's.
+    /// The user IDs for jobs, or `None` if jobs run as the agent's user.
     users: Option<UserIds>,
-    /// Whether something was in the way of finding out which users there are.
+    /// Whether a temporary error prevented the agent from determining the user IDs.
     users_unknown: bool,
-    /// What was in the way of being sure.
+    /// The temporary error that made the result inconclusive, if any.
     obstacle: Option<io::Error>,
 }
 
 impl Detection {
-    /// Tries what `switches` allows. `base`: the cgroup folder chosen before, if there was one.
+    /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
+    /// if any.
     pub(super) fn look(
         state: &Path,
         instance: &str,
@@ -75,7 +75,8 @@ impl Detection {
                 (false, _) => None,
             };
             if own_uid && !namespaces {
-                // The host's own paths are the only way for jobs then.
+                // Without namespaces, jobs reach their directories through the host's paths, so these must be
+                // accessible to them.
                 sandbox::enterable(state)?;
                 sandbox::enterable(&state.join("workers"))?;
             }
@@ -105,13 +106,15 @@ impl Host {
         self.later_detection.get().unwrap_or(&self.detection)
     }
 
-    /// The users of the workers' jobs; none where these have the agent's.
+    /// Returns the user IDs for jobs, or `None` if jobs run as the agent's user.
     pub(super) fn users(&self) -> Option<&UserIds> {
         self.detection().users.as_ref()
     }
 
-    /// The user of a worker's jobs; none where these have the agent's. As long as it is not known which users there are
-    /// it is that of the jobs before, whose traces are to be found by it.
+    /// Returns the user ID of a worker's jobs, or `None` if they run as the agent's user.
+    ///
+    /// While the user IDs are unknown, this returns the ID that earlier jobs used, so that cleaning can still find
+    /// their leftovers.
     pub(super) fn user_of(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
             Some(users) => users.of(worker).map(Some),
@@ -120,12 +123,13 @@ impl Host {
         }
     }
 
-    /// Makes sure of what the host can do, before a job is started. An error says that it cannot be found out now.
+    /// Repeats the capability detection if it was inconclusive. Call this before starting a job. Returns an error if it
+    /// is still inconclusive.
     pub(crate) fn settle(&self) -> io::Result<()> {
         if self.detection().obstacle.is_none() {
             return Ok(());
         }
-        // One at a time: a trial has a folder of its own.
+        // Run one detection at a time, because the containment test uses a fixed directory.
         let _one = super::covers::locked(&self.known);
         if self.detection().obstacle.is_none() {
             return Ok(());
@@ -135,7 +139,7 @@ impl Host {
         if let Some(obstacle) = detection.obstacle.take() {
             return Err(obstacle);
         }
-        // Where groups are made was settled at the start.
+        // Keep the cgroup directory that was chosen at startup.
         detection.capabilities.cgroup.clone_from(&self.detection.capabilities.cgroup);
         detection.capabilities.cgroup_kill = self.detection.capabilities.cgroup_kill;
         tracing::info!(missing = ?detection.capabilities.missing(), "found out what jobs can be kept in");
@@ -145,8 +149,10 @@ impl Host {
 }
 
 impl LeasePaths {
-    /// The lease of a job that is about to start, with the user that its worker has from then on. Where that has a number
-    /// of an earlier range it gets another before a first try: it was cleaned, and nothing has run since.
+    /// Returns this lease with the user ID that its job must run as.
+    ///
+    /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
+    /// attempt to start the job and no leftovers of the old user remain.
     pub(crate) fn renewed(&self, first: bool, folders: &[PathBuf]) -> io::Result<Self> {
         let (host, worker) = (&self.roots.host, &self.roots.worker);
         if let Some(users) = host.users()
@@ -158,7 +164,7 @@ impl LeasePaths {
         Ok(Self { roots: host.roots_of(Arc::clone(worker))?, ..self.clone() })
     }
 
-    /// Whether something of earlier leases may be there that belongs to this user.
+    /// Returns `true` if earlier leases may have left something that belongs to `uid`.
     fn is_anything_left(&self, uid: u32, folders: &[PathBuf]) -> io::Result<bool> {
         let (roots, own) = (&self.roots, self.epoch.to_string());
         for part in [roots.leases(), roots.temporaries(), roots.aside()] {
@@ -168,7 +174,7 @@ impl LeasePaths {
                 }
             }
         }
-        // A pool may keep what is in its further folders.
+        // A pool may keep the contents of its extra directories between jobs.
         for folder in folders {
             for entry in fs::read_dir(folder).into_iter().flatten() {
                 if entry?.metadata()?.uid() == uid {
@@ -180,9 +186,9 @@ impl LeasePaths {
     }
 }
 
-/// Whether a folder takes nothing now, or only few files.
+/// Returns `true` if the directory's file system is out of space or almost out of inodes.
 fn is_full(folder: &Path) -> bool {
-    // Some file systems count no files: all is zero then.
+    // Some file systems do not count inodes and report zero for both numbers.
     if rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < FILES) {
         return true;
     }
@@ -210,7 +216,7 @@ mod tests {
         let bench = Bench::in_open_folder(&[]);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let worker = bench.roots.worker();
-        // As little to be read as where no descriptor is left.
+        // Make the file unreadable, as it would be if the agent had run out of descriptors.
         let users = bench.roots.host().state().join("users.json");
         let aside = users.with_extension("aside");
         let hide = || fs::rename(&users, &aside).and_then(|()| fs::create_dir(&users)).unwrap();
@@ -238,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_trial_that_fails_for_a_moment_weakens_no_job() {
-        // As for want of memory: by its own word, and killed by the kernel.
+        // Simulate the two ways in which a test fails for lack of memory: a temporary exit code, and a kill by the
+        // kernel.
         for end in ["exit 75", "kill -9 $$"] {
             let bench = Bench::started_after(&format!(r#"case "$*" in *'{{"try":'*) {end};; esac"#), &[]);
             let host = bench.roots.host();
@@ -247,7 +254,7 @@ mod tests {
         }
     }
 
-    /// Fills a disk with one large file, or with as many as it takes.
+    /// Fills a disk, either with one large file or with empty files until it runs out of inodes.
     fn fill(folder: &Path, with_files: bool) {
         fs::create_dir(folder).unwrap();
         let full = if with_files {

@@ -1,23 +1,23 @@
-//! How far the replicas are: the round trip, and what their clocks show.
+//! Estimates the round-trip time to the replicas and the skew between this host's clock and theirs.
 //!
-//! Both come from heartbeats, which are sent anyway. The replica says for how long it kept a heartbeat, so that the rest is
-//! the network's; on a follower that is most of it, because heartbeats are relayed in ticks. The leader says what most
-//! replicas' wall clocks showed while it counted the heartbeat: at an unknown moment between sending and answer, so what is
-//! known is an interval, of which the end that is better for the host counts. Earlier releases tell the leader's own clock.
+//! Both estimates come from heartbeats, which are sent anyway. A replica reports how long it held a heartbeat, and the
+//! rest of the elapsed time is network latency. On a follower the holding time dominates, because heartbeats are
+//! relayed in batches. The leader reports the wall time of the majority of replicas when it counted the heartbeat
+//! (earlier releases report the leader's own clock). That moment lies somewhere between sending and the response, so
+//! the skew is known only as an interval. The end that favors the host is reported.
 //!
 //! ```text
-//!   sent ──────────── their clocks: L ──────────── answered ───── now      (monotonic, this host's)
-//!   what they show now is between L + (now - answered) and L + (now - sent)
+//!   sent ──────────── their clocks: L ──────────── answered ───── now      (this host's monotonic clock)
+//!   their current time is between L + (now - answered) and L + (now - sent)
 //! ```
 //!
-//! Ages are taken from the monotonic clock, so that a jump of this host's wall clock shows in the next measure and not
-//! only with the next heartbeat.
+//! Ages are measured with the monotonic clock, so a jump of this host's wall clock shows up in the next measurement
+//! without waiting for another heartbeat.
 //!
-//! Invariants
-//! * The least distance is never more than the real one, however slow the way is.
-//! * Only heartbeats counted by the present leader count: another may tell another time.
+//! # Invariants
 //!
-//! Never here: log time, which no wall clock moves; how far is too far.
+//! * The reported minimum skew never exceeds the real skew, however slow the network is.
+//! * Only heartbeats that the current leader counted are used, because another leader may report a different time.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,15 +30,15 @@ use tokio::sync::Notify;
 mod limits {
     use std::time::Duration;
 
-    /// Heartbeats that are remembered: the best of some seconds to a minute, so that one pause of this process, or a
-    /// busy moment of the replica's, is not taken for the way.
+    /// The number of recent heartbeats to keep. The best one is used, so that a pause of this process or a busy replica
+    /// is not mistaken for latency.
     pub(super) const BEATS: usize = 8;
-    /// Older ones say nothing of now: clocks drift, by less than 30 ms in this time. Six heartbeats at their longest
-    /// interval.
+    /// The maximum age of a usable heartbeat, which is six heartbeats at the longest interval. Clocks drift by less
+    /// than 30 ms in this time.
     pub(super) const AGE: Duration = Duration::from_secs(60);
 }
 
-/// What the last heartbeats tell.
+/// Estimates of the round-trip time and clock skew to the replicas, based on recent heartbeats.
 #[derive(Debug, Default)]
 pub struct Distance {
     beats: Mutex<VecDeque<Beat>>,
@@ -46,18 +46,18 @@ pub struct Distance {
     heard: Notify,
 }
 
-/// One answered heartbeat.
+/// The timing of one heartbeat and its response.
 #[derive(Debug, Clone, Copy)]
 struct Beat {
     term: u64,
     sent: Instant,
     answered: Instant,
     held: Duration,
-    /// None where it is not known.
+    /// The wall time that the leader reported, in milliseconds since the Unix epoch, or `None` if it reported none.
     leader_wall_ms: Option<u64>,
 }
 
-/// A distance of clocks, in milliseconds.
+/// The bounds of the absolute clock skew, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Skew {
     least: u64,
@@ -65,12 +65,12 @@ struct Skew {
 }
 
 impl Distance {
-    /// Heartbeats are sent from now on.
+    /// Records that the agent has started to send heartbeats.
     pub fn begin(&self) {
         self.beating.store(true, Ordering::Relaxed);
     }
 
-    /// A heartbeat that was sent at `sent` was answered now.
+    /// Records the response, received just now, to a heartbeat that was sent at `sent`.
     pub fn answered(&self, answer: &HeartbeatResponse, sent: Instant) {
         let beat = Beat {
             term: answer.header.as_ref().map_or(0, |header| header.term),
@@ -92,16 +92,17 @@ impl Distance {
         }
     }
 
-    /// Waits for the first heartbeat's answer, where heartbeats are sent and none was answered yet.
+    /// Waits up to `timeout` for the first heartbeat response. Returns immediately if one has arrived or no heartbeats
+    /// are being sent.
     pub async fn first(&self, patience: Duration) {
         let heard = self.heard.notified();
         if self.beating.load(Ordering::Relaxed) && self.beats.lock().is_empty() {
-            // Without an answer the distance is unknown, and absent from the measures.
+            // On timeout, the round-trip time and skew are simply omitted from the measurements.
             let _ = tokio::time::timeout(patience, heard).await;
         }
     }
 
-    /// The measures with what is known of the distance now.
+    /// Adds the current round-trip time and clock skew to `measures`.
     pub fn measured(&self, measures: Measures) -> Measures {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.measured_at(measures, Instant::now(), u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
@@ -126,12 +127,12 @@ impl Beat {
         self.answered.duration_since(self.sent).saturating_sub(self.held)
     }
 
-    /// Between what the distance of the clocks is, at `now`, when this host's wall clock shows `wall_ms`.
+    /// Returns the bounds of the clock skew at `now`, when this host's wall clock reads `wall_ms`.
     fn skew(&self, now: Instant, wall_ms: u64) -> Option<Skew> {
         let millis = |duration: Duration| i128::try_from(duration.as_millis()).unwrap_or(i128::MAX);
         let leader = i128::from(self.leader_wall_ms?);
         let earliest = leader + millis(now.duration_since(self.answered));
-        // Both clocks cut what is less than a millisecond, and so do both ages.
+        // Allow for rounding: both clocks and both ages are truncated to milliseconds.
         let latest = leader + millis(now.duration_since(self.sent)) + 2;
         let wall = i128::from(wall_ms) + 1;
         let (low, high) = (wall - 1 - latest, wall - earliest);
@@ -163,7 +164,7 @@ mod tests {
     #[test]
     fn the_least_distance_is_never_more_than_the_real_one() {
         let begin = Instant::now();
-        // This host's clock shows monotonic + 1,000,000; the leader's is ahead of that by `ahead`.
+        // This host's clock reads the monotonic time plus 1,000,000. The leader's clock is `ahead` of it.
         for ahead in [-90_000_i64, -130, -3, 0, 2, 70, 5_000, 3_600_000] {
             for (took, read_after) in [(0, 0), (1, 0), (100, 0), (100, 50), (100, 100), (1_500, 700)] {
                 let leader = u64::try_from(1_000_000 + 500 + read_after + ahead).unwrap();
