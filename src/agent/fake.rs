@@ -21,5 +21,5 @@ pub(crate) async fn eventually(what: &str, wanted: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
-    assert!(waited.await.is_ok(), "not in time: {what}");
+    assert!(waited.await.is_ok(), "timed out waiting for: {what}");
 }

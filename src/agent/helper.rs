@@ -52,7 +52,7 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
                 if spec.terminal { at_terminal(work) } else { work() }
             }
             Err(error) => {
-                log::say(&format!("in a job's place: {error}"));
+                log::say(&format!("cannot enter the job's environment: {error}"));
                 ExitCode::from(NOT_EXECUTABLE)
             }
         },
@@ -80,7 +80,7 @@ fn last_words(words: &[OsString], count: usize) -> Vec<OsString> {
 fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
-        log::say(&format!("no session at a terminal: {error}"));
+        log::say(&format!("cannot attach to the terminal: {error}"));
         return ExitCode::from(NOT_EXECUTABLE);
     }
     work()
@@ -99,7 +99,7 @@ fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
     // Undo inherited ignored signals, so that the command can be stopped when it times out.
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
-        log::say(&format!("signals stay ignored: {error}"));
+        log::say(&format!("cannot reset ignored signals: {error}"));
     }
     become_command(command, None)
 }

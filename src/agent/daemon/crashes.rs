@@ -53,7 +53,7 @@ impl Death {
             let kind = step.kind().as_str_name().to_lowercase();
             let name = kind.replace("kind_", "agent.clean.before_");
             let place = failpoint::places::AGENT.iter().find(|place| **place == name);
-            let place = *place.unwrap_or_else(|| panic!("{name} is no place"));
+            let place = *place.unwrap_or_else(|| panic!("{name} is not a failpoint"));
             before.push(place);
             Self { place, hit: before.iter().filter(|earlier| **earlier == place).count(), plan }
         })
@@ -107,7 +107,7 @@ impl CrashCase {
             if let Some(answer) = ask(self).await {
                 return answer;
             }
-            assert!(Instant::now() < deadline, "{}: never: {what}; {}", self.place, self.log_end());
+            assert!(Instant::now() < deadline, "{}: timed out waiting for {what}; {}", self.place, self.log_end());
             tokio::time::sleep(Duration::from_millis(10)).await;
             self.look_after();
         }
@@ -133,12 +133,12 @@ impl CrashCase {
         .await;
         let epoch = self.rig.registry.lease(W1, SECRET);
         let request = self.job(epoch);
-        let begun = self.until("the job's begin", async |story| story.execute(request.clone()).await).await;
+        let begun = self.until("the job to start", async |story| story.execute(request.clone()).await).await;
         if begun {
             let (dirt, word) = (self.further().join("daemon"), self.word.clone());
             // If the supervisor crashes before it starts the job, no job process ever appears.
             let dies = place.starts_with("agent.supervisor.");
-            self.until("the job's dirt", async |_| (dirt.exists() || (dies && count(&word) == 0)).then_some(())).await;
+            self.until("the job's leftovers", async |_| (dirt.exists() || (dies && count(&word) == 0)).then_some(())).await;
             self.is_contained(dies);
         }
         let first = self.rig.registry.assign(W1);
@@ -187,7 +187,7 @@ impl CrashCase {
                 seen += 1;
             }
         }
-        assert!(seen > 0 || dies, "{}: no process of the job was looked at", self.place);
+        assert!(seen > 0 || dies, "{}: no process of the job was found", self.place);
     }
 
     /// Asserts that the job has left no processes or files behind.
@@ -202,9 +202,9 @@ impl CrashCase {
         }
         // On a busy machine, some files are deleted in the background after the report.
         self.until("nothing to be left aside", async |_| found(&state, "aside").is_empty().then_some(())).await;
-        assert_eq!(std::fs::read_dir(&further).unwrap().count(), 0, "{}: the further folder is not empty", self.place);
+        assert_eq!(std::fs::read_dir(&further).unwrap().count(), 0, "{}: the extra directory is not empty", self.place);
         let mode = std::fs::metadata(&further).unwrap().permissions().mode() & 0o7777;
-        assert_eq!(mode, FURTHER, "{}: the further folder is not what it was", self.place);
+        assert_eq!(mode, FURTHER, "{}: the extra directory's mode was not restored", self.place);
     }
 
     fn job(&self, epoch: u64) -> ExecuteRequest {
@@ -392,7 +392,7 @@ async fn what_is_removed_apart_is_removed_at_the_same_time() {
     let took = |took: Option<prost_types::Duration>| Duration::try_from(took.unwrap()).unwrap();
     let apart: Duration = receipt.steps.iter().map(|step| took(step.took)).sum();
     assert!(apart >= Duration::from_secs(6), "each has slept: {receipt:#?}");
-    assert!(took(receipt.took) + Duration::from_secs(1) < apart, "one after the other: {receipt:#?}");
+    assert!(took(receipt.took) + Duration::from_secs(1) < apart, "the steps ran sequentially: {receipt:#?}");
     agent.stop();
 }
 

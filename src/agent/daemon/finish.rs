@@ -47,7 +47,7 @@ impl Agent {
         };
         if let Err(error) = context.link.ask(&request).await {
             // The worker is already retired, or was never registered.
-            tracing::info!(worker = worker.name, %error, "not to be retired");
+            tracing::info!(worker = worker.name, %error, "cannot retire the worker");
             return;
         }
         let mut status = worker.status();
@@ -57,7 +57,7 @@ impl Agent {
     async fn say_farewell(&self) {
         let retired = self.workers.retired();
         if tokio::time::timeout(limits::LAST_WORD, self.sessions.farewell.said(&retired)).await.is_err() {
-            tracing::warn!("the cluster does not answer: it keeps the records of the retired workers for longer");
+            tracing::warn!("the cluster did not respond, so it will keep the records of the retired workers for longer");
         }
     }
 }

@@ -118,7 +118,7 @@ impl Registry {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        assert!(waited.await.is_ok(), "not in time: {what}; {:#?}", self.memory.lock());
+        assert!(waited.await.is_ok(), "timed out waiting for: {what}; {:#?}", self.memory.lock());
     }
 
     /// Ends the session, as if the agent had missed its heartbeats.

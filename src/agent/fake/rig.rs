@@ -126,7 +126,7 @@ impl SessionAgent {
         self.workers.stop().await;
         let folder = Arc::downgrade(&self.workers.context().folder);
         drop(self.workers);
-        eventually("the folder is given back", || folder.strong_count() == 0).await;
+        eventually("the state directory is released", || folder.strong_count() == 0).await;
     }
 }
 

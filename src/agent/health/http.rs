@@ -198,7 +198,7 @@ mod tests {
             (!closes).then_some(server)
         };
         let (result, _held) = tokio::join!(tokio::time::timeout(NEVER, http_try(&probe)), serving);
-        result.expect("it waits for more than it needs")
+        result.expect("the probe should not wait for more data")
     }
 
     #[tokio::test]

@@ -129,7 +129,7 @@ mod tests {
         assert!(measures.disk_free_permille <= 1000 && measures.inodes_free_permille <= 1000);
         assert_eq!(measures.cpu_pressure_centipercent.is_some(), Path::new("/proc/pressure/cpu").exists());
         assert!(measures.read_only == Some(false) && measures.swap_used_permille.is_some());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "nothing is left of the look");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "measuring must not leave files behind");
         assert!(measure(&folder.path().join("none")).is_err());
         assert_eq!(measure(Path::new("/proc")).unwrap().read_only, Some(false), "no place for files is not read-only");
         assert!(read_only(folder.path(), StatVfsMountFlags::RDONLY));

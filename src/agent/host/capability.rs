@@ -202,7 +202,7 @@ fn containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> 
                 own_uid,
                 namespaces,
                 %error,
-                "this containment does not work on this host: jobs get a weaker one"
+                "this containment mode does not work on this host; falling back to a weaker one"
             );
             false
         }

@@ -55,7 +55,7 @@ impl Detection {
         let users = match UserIds::where_possible(state, instance, switches) {
             Ok(users) => users,
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::warn!(%error, "cannot find user ids for jobs: that is tried again before the next one");
+                tracing::warn!(%error, "cannot find user ids for jobs; retrying before the next job");
                 obstacle = Some(io::Error::new(error.kind(), format!("cannot find user ids for jobs: {error}")));
                 None
             }
@@ -90,7 +90,7 @@ impl Detection {
             };
             tracing::warn!(
                 error = %passing,
-                "cannot find out what jobs can be kept in: that is tried again before the next one"
+                "cannot detect which containment this host supports; retrying before the next job"
             );
             *obstacle.borrow_mut() = Some(passing);
             Ok(())
@@ -142,7 +142,7 @@ impl Host {
         // Keep the cgroup directory that was chosen at startup.
         detection.capabilities.cgroup.clone_from(&self.detection.capabilities.cgroup);
         detection.capabilities.cgroup_kill = self.detection.capabilities.cgroup_kill;
-        tracing::info!(missing = ?detection.capabilities.missing(), "found out what jobs can be kept in");
+        tracing::info!(missing = ?detection.capabilities.missing(), "detected which containment this host supports");
         let _ = self.later_detection.set(detection);
         Ok(())
     }
@@ -223,7 +223,7 @@ mod tests {
         let show = || fs::remove_dir(&users).and_then(|()| fs::rename(&aside, &users)).unwrap();
         hide();
         let host = Host::open(bench.roots.host().state(), &Switches::default(), launcher()).unwrap();
-        assert!(host.roots(worker).is_err(), "whose the traces of its jobs are is unknown");
+        assert!(host.roots(worker).is_err(), "the owner of the worker's leftovers is unknown");
         assert!(host.settle().unwrap_err().to_string().contains("user ids"));
 
         show();
@@ -232,7 +232,7 @@ mod tests {
         let others = || host.others("pools/ci/workers/w-2").map(|others| others.len());
         assert_eq!(others().unwrap(), 1);
         hide();
-        assert!(others().is_err(), "its folders are not to be taken for nobody's");
+        assert!(others().is_err(), "the worker's directories must not be treated as unowned");
         show();
         let command = ["sh", "-c", "id -u > user"].map(str::to_owned).to_vec();
         let lease = roots.lease(7);
