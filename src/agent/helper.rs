@@ -86,7 +86,7 @@ fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     work()
 }
 
-fn enter(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
+fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     // This fails for a process group leader, which does not need a new session.
     let _ = rustix::process::setsid();
     begin_anew();

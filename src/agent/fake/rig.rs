@@ -155,7 +155,7 @@ impl Rig {
         }
     }
 
-    pub(crate) async fn whole(&self, config: &AgentConfig) -> HostAgent {
+    pub(crate) async fn start_host_agent(&self, config: &AgentConfig) -> HostAgent {
         let agent = Agent::start(config, launcher()).await.unwrap();
         let (shutdown, orphaned) = (CancellationToken::new(), CancellationToken::new());
         let (endpoint, drain) = (agent.sessions.host.execution_endpoint.clone(), config.drain);

@@ -119,7 +119,7 @@ pub(super) async fn http_try(http: &HttpProbe) -> Result<String, String> {
     for _ in 0..=limits::REDIRECTS {
         let Head { status, line, location } = get(&url).await?;
         match status {
-            200..=399 => match location.map(|location| (url.to(&location), location)) {
+            200..=399 => match location.map(|location| (url.resolve_redirect(&location), location)) {
                 Some((Some(next), _)) => url = next,
                 Some((None, elsewhere)) => return Ok(format!("{line}, not followed to {elsewhere}")),
                 None => return Ok(line),
@@ -141,7 +141,7 @@ async fn get(url: &Url) -> Result<Head, String> {
 impl Url {
     /// Resolves a redirect's `location` against this URL. Returns `None` if it is invalid, on another host, or not
     /// plain HTTP.
-    fn to(&self, location: &str) -> Option<Self> {
+    fn resolve_redirect(&self, location: &str) -> Option<Self> {
         let location = location.split('#').next().unwrap_or_default();
         if location.chars().any(|c| c.is_ascii_control() || c == ' ') {
             return None;
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn a_redirect_is_followed_on_its_own_host_only() {
         let here = Url { host: "app".to_owned(), port: 8080, path: "/health/live?full=1".to_owned() };
-        let to = |location: &str| here.to(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path));
+        let to = |location: &str| here.resolve_redirect(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path));
         let cases = [
             ("/error", "app:8080/error"),
             ("ready?x=a:b", "app:8080/health/ready?x=a:b"),
@@ -270,6 +270,6 @@ mod tests {
             assert_eq!(to(elsewhere), None, "{elsewhere}");
         }
         let local = Url { host: String::new(), port: 80, path: "/".to_owned() };
-        assert!(local.to("http://127.0.0.1:81/").is_some() && local.to("http://127.0.0.2/").is_none());
+        assert!(local.resolve_redirect("http://127.0.0.1:81/").is_some() && local.resolve_redirect("http://127.0.0.2/").is_none());
     }
 }

@@ -64,7 +64,7 @@ impl Fault {
         }
     }
 
-    fn words(self) -> String {
+    fn into_message(self) -> String {
         match self {
             Fault::Failed(words) | Fault::Hung(words) | Fault::Unknown(words) => words,
         }
@@ -120,7 +120,7 @@ async fn tries(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (O
             }
             Err(fault) => {
                 outcome = if failures == 0 { fault.outcome() } else { surer(outcome, fault.outcome()) };
-                (successes, failures, last) = (0, failures + 1, fault.words());
+                (successes, failures, last) = (0, failures + 1, fault.into_message());
                 if failures >= allowed {
                     return (outcome, last);
                 }
