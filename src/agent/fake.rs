@@ -11,13 +11,13 @@ mod workers;
 
 #[cfg(debug_assertions)]
 pub(crate) use agent_process::AgentProcess;
-pub(crate) use registry::{Memory, Registry};
+pub(crate) use registry::{ClusterState, Registry};
 pub(crate) use rig::{HostAgent, Rig};
 
 /// Waits until `condition` returns `true`. Panics after ten seconds.
-pub(crate) async fn eventually(what: &str, wanted: impl Fn() -> bool) {
+pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let waited = tokio::time::timeout(Duration::from_secs(10), async {
-        while !wanted() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });

@@ -21,15 +21,15 @@ use crate::{sandbox, supervisor, transfer};
 /// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
 /// threads.
 pub fn supervisor_main() -> ExitCode {
-    do_task(&std::env::args_os().collect::<Vec<_>>(), None)
+    run_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
 /// The environment for a command, or `None` to inherit this process's environment.
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
 /// Runs the helper task that the last argument describes in JSON.
-fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
-    let last_words = |count| last_words(words, count);
+fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
+    let command_arguments = |count| command_arguments(words, count);
     match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
         Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES)),
         Some(Ok(HelperTask::Supervise { folder, lease })) => {
@@ -39,17 +39,17 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
         Some(Ok(HelperTask::Try { spec })) => trial::tried(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::swept(uid),
-        Some(Ok(HelperTask::Enter { group, words })) => enter(group, &last_words(words)),
-        Some(Ok(HelperTask::AtTerminal { words })) => at_terminal(|| become_command(&last_words(words), env)),
+        Some(Ok(HelperTask::Enter { group, words })) => exec_in_cgroup(group, &command_arguments(words)),
+        Some(Ok(HelperTask::AtTerminal { words })) => with_controlling_terminal(|| exec_command(&command_arguments(words), env)),
         Some(Ok(HelperTask::AsJob { words, copy })) => {
-            let words: Vec<OsString> = last_words(words).iter().map(|word| transfer::to_word(word)).collect();
-            copy.map_or_else(|| become_command(&words, env), |task| transfer::run(task, &words))
+            let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::to_word(word)).collect();
+            copy.map_or_else(|| exec_command(&words, env), |task| transfer::run(task, &words))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::take_place() {
             Ok(spec) => {
                 let (words, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
-                let work = || if spec.is_own { do_task(&words, env) } else { become_command(&words, env) };
-                if spec.terminal { at_terminal(work) } else { work() }
+                let work = || if spec.is_own { run_task(&words, env) } else { exec_command(&words, env) };
+                if spec.terminal { with_controlling_terminal(work) } else { work() }
             }
             Err(error) => {
                 log::say(&format!("cannot enter the job's environment: {error}"));
@@ -70,14 +70,14 @@ fn do_task(words: &[OsString], env: Env<'_>) -> ExitCode {
 }
 
 /// Returns the `count` arguments that precede the final task argument.
-fn last_words(words: &[OsString], count: usize) -> Vec<OsString> {
+fn command_arguments(words: &[OsString], count: usize) -> Vec<OsString> {
     let task = words.len().saturating_sub(1);
     words[task.saturating_sub(count)..task].to_vec()
 }
 
 /// Starts a new session with standard input as its controlling terminal, and then runs `work`. Fails if this process
 /// leads a process group.
-fn at_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
+fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
         log::say(&format!("cannot attach to the terminal: {error}"));
@@ -101,10 +101,10 @@ fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
         log::say(&format!("cannot reset ignored signals: {error}"));
     }
-    become_command(command, None)
+    exec_command(command, None)
 }
 
-fn become_command(command: &[OsString], env: Env<'_>) -> ExitCode {
+fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else {
         log::say("no command");
         return ExitCode::from(NOT_FOUND);

@@ -34,18 +34,18 @@ use crate::os::process::Id;
 const W1: &str = "pools/ci/workers/w-1";
 const SECRET: &[u8] = b"s";
 /// The original mode of the pool's extra directory, which the job changes.
-const FURTHER: u32 = 0o1777;
+const EXTRA_DIRECTORY_MODE: u32 = 0o1777;
 /// The number of scenarios that run concurrently. Each spends most of its time waiting.
-const AT_ONCE: usize = 3;
+const CONCURRENT_SCENARIOS: usize = 3;
 
 /// The point at which the agent crashes: the `hit`-th time it reaches `place` while running `plan`.
-struct Death {
+struct CrashPoint {
     place: &'static str,
     hit: usize,
     plan: fn(&Path) -> v1::CleaningPlan,
 }
 
-impl Death {
+impl CrashPoint {
     /// Returns one crash point for each step of a plan.
     fn at_each_step(plan: fn(&Path) -> v1::CleaningPlan) -> impl Iterator<Item = Self> {
         let mut before = Vec::new();
@@ -68,33 +68,33 @@ struct CrashCase {
     agent: AgentProcess,
     rig: Rig,
     /// A unique tag in the environment of every process that the job starts.
-    word: String,
+    process_tag: String,
     /// The number of times that the agent has crashed.
-    deaths: usize,
+    crashes: usize,
 }
 
 impl CrashCase {
-    async fn begin(Death { place, hit, plan }: Death) -> Self {
+    async fn begin(CrashPoint { place, hit, plan }: CrashPoint) -> Self {
         let rig = Rig::new(1).await;
-        let further = rig.home.path().join("further");
-        std::fs::create_dir(&further).unwrap();
-        std::fs::set_permissions(&further, std::fs::Permissions::from_mode(FURTHER)).unwrap();
-        let plan = plan(&further);
+        let extra_directory = rig.home.path().join("further");
+        std::fs::create_dir(&extra_directory).unwrap();
+        std::fs::set_permissions(&extra_directory, std::fs::Permissions::from_mode(EXTRA_DIRECTORY_MODE)).unwrap();
+        let plan = plan(&extra_directory);
         let steps = plan.steps.len();
         rig.registry.change(|memory| memory.plan = Some(plan));
         // An agent that sees in its watch that its report was taken does not wait for the answer.
         rig.replicas[0].faults.lags_with_report.store(place == "agent.report.after_answer", Ordering::SeqCst);
         let agent = AgentProcess::start(&rig, &format!("{place}=abort*{hit}"));
-        let word = format!("story-{}", uuid::Uuid::new_v4().simple());
-        Self { place, steps, agent, rig, word, deaths: 0 }
+        let process_tag = format!("story-{}", uuid::Uuid::new_v4().simple());
+        Self { place, steps, agent, rig, process_tag, crashes: 0 }
     }
 
     /// Restarts the agent if it has crashed.
-    fn look_after(&mut self) {
+    fn restart_if_crashed(&mut self) {
         if let Some(status) = self.agent.ended() {
             assert_eq!(status.signal(), Some(6), "{}: the agent ended with {status}", self.place);
-            self.deaths += 1;
-            assert_eq!(self.deaths, 1, "{}: the agent that came after died too", self.place);
+            self.crashes += 1;
+            assert_eq!(self.crashes, 1, "{}: the agent that came after died too", self.place);
             self.rig.lag(false);
             self.agent = AgentProcess::start(&self.rig, "");
         }
@@ -107,44 +107,44 @@ impl CrashCase {
             if let Some(answer) = ask(self).await {
                 return answer;
             }
-            assert!(Instant::now() < deadline, "{}: timed out waiting for {what}; {}", self.place, self.log_end());
+            assert!(Instant::now() < deadline, "{}: timed out waiting for {what}; {}", self.place, self.log_tail());
             tokio::time::sleep(Duration::from_millis(10)).await;
-            self.look_after();
+            self.restart_if_crashed();
         }
     }
 
-    fn log_end(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = std::fs::read_to_string(self.rig.home.path().join("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    fn further(&self) -> PathBuf {
+    fn extra_directory(&self) -> PathBuf {
         self.rig.home.path().join("further")
     }
 
     /// Runs the whole scenario and checks that the worker ends up clean.
-    async fn go_through(mut self) {
+    async fn run_scenario(mut self) {
         let place = self.place;
-        self.until("a session", async |story| {
-            let memory = story.rig.registry.memory.lock();
+        self.until("a session", async |case| {
+            let memory = case.rig.registry.memory.lock();
             memory.session.filter(|_| !memory.heartbeats.is_empty())
         })
         .await;
         let epoch = self.rig.registry.lease(W1, SECRET);
         let request = self.job(epoch);
-        let begun = self.until("the job to start", async |story| story.execute(request.clone()).await).await;
+        let begun = self.until("the job to start", async |case| case.execute(request.clone()).await).await;
         if begun {
-            let (dirt, word) = (self.further().join("daemon"), self.word.clone());
+            let (daemon_file, process_tag) = (self.extra_directory().join("daemon"), self.process_tag.clone());
             // If the supervisor crashes before it starts the job, no job process ever appears.
-            let dies = place.starts_with("agent.supervisor.");
-            self.until("the job's leftovers", async |_| (dirt.exists() || (dies && count(&word) == 0)).then_some(())).await;
-            self.is_contained(dies);
+            let may_have_ended = place.starts_with("agent.supervisor.");
+            self.until("the job's leftovers", async |_| (daemon_file.exists() || (may_have_ended && count(&process_tag) == 0)).then_some(())).await;
+            self.assert_contained(may_have_ended);
         }
         let first = self.rig.registry.assign(W1);
         let receipt = self
-            .until("an accepted report", async |story| {
-                let memory = story.rig.registry.memory.lock();
+            .until("an accepted report", async |case| {
+                let memory = case.rig.registry.memory.lock();
                 let run = memory.reports.iter().rev().find(|report| memory.accepted.contains(&report.run))?;
                 assert!(run.run >= first);
                 Some(run.receipt.clone().unwrap())
@@ -153,11 +153,11 @@ impl CrashCase {
         receipt.check(place);
         assert_eq!(receipt.steps.len(), self.steps, "{place}: {receipt:?}");
         // A failpoint after the report's response fires only now.
-        self.until("the mark", async |story| (!story.agent.marks().is_empty()).then_some(())).await;
+        self.until("the mark", async |case| (!case.agent.marks().is_empty()).then_some(())).await;
         if !place.starts_with("agent.supervisor.") {
-            self.until("the death", async |story| (story.deaths == 1).then_some(())).await;
+            self.until("the death", async |case| (case.crashes == 1).then_some(())).await;
         }
-        self.is_clean().await;
+        self.assert_clean().await;
         assert_eq!(self.agent.marks(), [format!("{place} abort")]);
         let Self { agent, rig, .. } = self;
         agent.stop();
@@ -166,7 +166,7 @@ impl CrashCase {
 
     /// Asserts that the job has its own user and namespaces, if the agent reports that the host supports them. If
     /// `may_have_ended` is set, the job may have no processes.
-    fn is_contained(&self, dies: bool) {
+    fn assert_contained(&self, may_have_ended: bool) {
         let missing = self.rig.registry.memory.lock().opens.last().unwrap().missing_capabilities.clone();
         let lacks = |name: &str| missing.iter().any(|missing| missing == name);
         if lacks("own-uid") || lacks("namespaces") {
@@ -175,7 +175,7 @@ impl CrashCase {
         let me = rustix::process::geteuid().as_raw();
         let space = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let mut seen = 0;
-        for id in of_story(&self.word) {
+        for id in tagged_processes(&self.process_tag) {
             // Skip processes that have exited in the meantime.
             if let (Some(theirs), Ok(mine)) = (space(&id.pid.to_string()), crate::os::process::has_user(id.pid, me)) {
                 if !crate::os::process::is_alive(id) {
@@ -187,36 +187,36 @@ impl CrashCase {
                 seen += 1;
             }
         }
-        assert!(seen > 0 || dies, "{}: no process of the job was found", self.place);
+        assert!(seen > 0 || may_have_ended, "{}: no process of the job was found", self.place);
     }
 
     /// Asserts that the job has left no processes or files behind.
-    async fn is_clean(&mut self) {
-        let word = self.word.clone();
-        assert_eq!(count(&word), 0, "{}: processes of the job are left", self.place);
+    async fn assert_clean(&mut self) {
+        let process_tag = self.process_tag.clone();
+        assert_eq!(count(&process_tag), 0, "{}: processes of the job are left", self.place);
         let state = self.rig.home.path().join("state");
-        let further = self.further();
+        let extra_directory = self.extra_directory();
         for name in ["leases", "tmp"] {
-            let left = found(&state, name);
+            let left = worker_entries(&state, name);
             assert!(left.is_empty(), "{}: left in {name}: {left:?}", self.place);
         }
         // On a busy machine, some files are deleted in the background after the report.
-        self.until("nothing to be left aside", async |_| found(&state, "aside").is_empty().then_some(())).await;
-        assert_eq!(std::fs::read_dir(&further).unwrap().count(), 0, "{}: the extra directory is not empty", self.place);
-        let mode = std::fs::metadata(&further).unwrap().permissions().mode() & 0o7777;
-        assert_eq!(mode, FURTHER, "{}: the extra directory's mode was not restored", self.place);
+        self.until("nothing to be left aside", async |_| worker_entries(&state, "aside").is_empty().then_some(())).await;
+        assert_eq!(std::fs::read_dir(&extra_directory).unwrap().count(), 0, "{}: the extra directory is not empty", self.place);
+        let mode = std::fs::metadata(&extra_directory).unwrap().permissions().mode() & 0o7777;
+        assert_eq!(mode, EXTRA_DIRECTORY_MODE, "{}: the extra directory's mode was not restored", self.place);
     }
 
     fn job(&self, epoch: u64) -> ExecuteRequest {
         let script = format!(
-            "mkdir -p deep/er; echo x > deep/er/f; echo x > \"$TMPDIR/t\"; echo x > {further}/f; \
-             chmod 000 deep/er; chmod 700 {further}; \
-             (trap '' TERM; setsid sh -c 'trap \"\" TERM; echo > {further}/daemon; while :; do sleep 0.05; done' &) ; \
+            "mkdir -p deep/er; echo x > deep/er/f; echo x > \"$TMPDIR/t\"; echo x > {extra_directory}/f; \
+             chmod 000 deep/er; chmod 700 {extra_directory}; \
+             (trap '' TERM; setsid sh -c 'trap \"\" TERM; echo > {extra_directory}/daemon; while :; do sleep 0.05; done' &) ; \
              while :; do sleep 0.05; done",
-            further = self.further().display()
+            extra_directory = self.extra_directory().display()
         );
         let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
-        let env = HashMap::from([("STORY".to_owned(), self.word.clone())]);
+        let env = HashMap::from([("STORY".to_owned(), self.process_tag.clone())]);
         let lease = LeaseProof { worker: W1.into(), epoch, secret: SECRET.into(), granted_revision: 0 };
         ExecuteRequest { lease: Some(lease), command, env, ..Default::default() }
     }
@@ -241,11 +241,11 @@ impl CrashCase {
 }
 
 /// Asserts that a receipt reports a clean and healthy worker.
-trait Check {
+trait AssertClean {
     fn check(&self, place: &str);
 }
 
-impl Check for v1::CleaningReceipt {
+impl AssertClean for v1::CleaningReceipt {
     fn check(&self, place: &str) {
         for step in &self.steps {
             assert!(step.observed && step.left == 0, "{place}: {step:?}");
@@ -260,7 +260,7 @@ fn reason(status: &Status) -> String {
 }
 
 /// Returns a plan with every kind of step except `root`, an extra directory and a probe.
-fn plan(further: &Path) -> v1::CleaningPlan {
+fn plan(extra_directory: &Path) -> v1::CleaningPlan {
     use v1::step::Kind;
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let kinds = [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
@@ -282,7 +282,7 @@ fn plan(further: &Path) -> v1::CleaningPlan {
         version: 1,
         steps: kinds.map(step).collect(),
         probes: vec![probe],
-        folders: vec![further.display().to_string()],
+        folders: vec![extra_directory.display().to_string()],
         stop_grace: Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 }),
         timeout: seconds(60),
         ..Default::default()
@@ -290,27 +290,27 @@ fn plan(further: &Path) -> v1::CleaningPlan {
 }
 
 /// Returns the plan of a pool that uses the default steps.
-fn default(further: &Path) -> v1::CleaningPlan {
+fn default(extra_directory: &Path) -> v1::CleaningPlan {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(Default::default()), ..Default::default() };
     let (_, spec, _) = remuda_wire::convert::pool::create_in(&request).unwrap();
     let steps = remuda_wire::convert::pool::spec_out(&spec).cleaning.unwrap().steps;
-    of_kinds(further, &steps.iter().map(v1::Step::kind).collect::<Vec<_>>())
+    plan_with_steps(extra_directory, &steps.iter().map(v1::Step::kind).collect::<Vec<_>>())
 }
 
 /// Returns a plan with hooks before, between and after the built-in steps.
-fn hooked(further: &Path) -> v1::CleaningPlan {
+fn plan_with_hooks(extra_directory: &Path) -> v1::CleaningPlan {
     let kinds = [Kind::Hook, Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Hook, Kind::Files, Kind::Temp, Kind::Hook];
-    of_kinds(further, &kinds)
+    plan_with_steps(extra_directory, &kinds)
 }
 
 /// Returns a plan in which a reset replaces the `files` step.
-fn reset(further: &Path) -> v1::CleaningPlan {
-    of_kinds(further, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
+fn reset(extra_directory: &Path) -> v1::CleaningPlan {
+    plan_with_steps(extra_directory, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
 
 /// Returns a variant of [`plan`] with exactly these kinds of steps.
-fn of_kinds(further: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
-    let whole = plan(further);
+fn plan_with_steps(extra_directory: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
+    let whole = plan(extra_directory);
     let step = |(at, kind): (usize, &Kind)| {
         let step = whole.steps.iter().find(|step| step.kind() == *kind).unwrap();
         v1::Step { name: format!("{}-{at}", step.name), ..step.clone() }
@@ -319,8 +319,8 @@ fn of_kinds(further: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
 }
 
 /// Returns the live processes that have this tag in their environment.
-fn of_story(word: &str) -> Vec<Id> {
-    let entry = format!("STORY={word}");
+fn tagged_processes(process_tag: &str) -> Vec<Id> {
+    let entry = format!("STORY={process_tag}");
     let all = crate::os::process::all().unwrap().processes;
     let has = |pid| {
         let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
@@ -330,12 +330,12 @@ fn of_story(word: &str) -> Vec<Id> {
 }
 
 /// Returns the number of live processes that have this tag in their environment.
-fn count(word: &str) -> usize {
-    of_story(word).len()
+fn count(process_tag: &str) -> usize {
+    tagged_processes(process_tag).len()
 }
 
 /// Returns the entries of the subdirectory `name` of every worker's directory.
-fn found(state: &Path, name: &str) -> Vec<PathBuf> {
+fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
     let below = |folder: &Path| -> Vec<PathBuf> {
         std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
     };
@@ -346,35 +346,35 @@ fn found(state: &Path, name: &str) -> Vec<PathBuf> {
 
 /// The plan with every kind of step is covered by the test of all failpoints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_whichever_step_of_a_plan_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
-    die([default, hooked, reset].into_iter().flat_map(Death::at_each_step)).await;
+async fn worker_is_cleaned_after_a_crash_at_any_step() {
+    run_scenarios([default, plan_with_hooks, reset].into_iter().flat_map(CrashPoint::at_each_step)).await;
 }
 
-async fn die(deaths: impl Iterator<Item = Death>) {
-    let deaths = futures_util::stream::iter(deaths);
-    deaths.for_each_concurrent(AT_ONCE, async |death| CrashCase::begin(death).await.go_through().await).await;
+async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
+    let crashes = futures_util::stream::iter(crashes);
+    crashes.for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashCase::begin(death).await.run_scenario().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wherever_the_agent_dies_the_next_one_brings_the_worker_back_clean() {
+async fn worker_is_cleaned_after_a_crash_at_any_failpoint() {
     // The four cache failpoints need several leases, and are tested in `tests/cluster/caches.rs`.
-    let (of_caches, places): (Vec<_>, Vec<&'static str>) =
+    let (cache_failpoints, places): (Vec<_>, Vec<&'static str>) =
         failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
-    assert_eq!(of_caches.len(), 4);
+    assert_eq!(cache_failpoints.len(), 4);
     // The ten fresh root failpoints need the real executables, and are tested in `tests/everyday/root_faults.rs`.
-    let (of_roots, places): (Vec<_>, Vec<_>) =
+    let (root_failpoints, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
-    assert_eq!(of_roots.len(), 10);
-    die(places.into_iter().map(|place| Death { place, hit: 1, plan })).await;
+    assert_eq!(root_failpoints.len(), 10);
+    run_scenarios(places.into_iter().map(|place| CrashPoint { place, hit: 1, plan })).await;
 }
 
 /// Delays three independent steps by the same time, and checks that the delays overlap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_removed_apart_is_removed_at_the_same_time() {
+async fn independent_steps_run_concurrently() {
     let rig = Rig::new(1).await;
-    let further = rig.home.path().join("further");
-    std::fs::create_dir(&further).unwrap();
-    rig.registry.change(|memory| memory.plan = Some(plan(&further)));
+    let extra_directory = rig.home.path().join("further");
+    std::fs::create_dir(&extra_directory).unwrap();
+    rig.registry.change(|memory| memory.plan = Some(plan(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
@@ -390,16 +390,16 @@ async fn what_is_removed_apart_is_removed_at_the_same_time() {
     drop(memory);
     receipt.check("no place");
     let took = |took: Option<prost_types::Duration>| Duration::try_from(took.unwrap()).unwrap();
-    let apart: Duration = receipt.steps.iter().map(|step| took(step.took)).sum();
-    assert!(apart >= Duration::from_secs(6), "each has slept: {receipt:#?}");
-    assert!(took(receipt.took) + Duration::from_secs(1) < apart, "the steps ran sequentially: {receipt:#?}");
+    let sum_of_steps: Duration = receipt.steps.iter().map(|step| took(step.took)).sum();
+    assert!(sum_of_steps >= Duration::from_secs(6), "each has slept: {receipt:#?}");
+    assert!(took(receipt.took) + Duration::from_secs(1) < sum_of_steps, "the steps ran sequentially: {receipt:#?}");
     agent.stop();
 }
 
 /// Stalls the `files` step while the session ends. The new session must open, but its run must wait for the stalled
 /// step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_of_a_new_session_begins_only_when_the_walker_of_the_old_one_has_woken() {
+async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
     const SLEEP: Duration = Duration::from_millis(2_500);
     let rig = Rig::new(1).await;
     let agent = AgentProcess::start(&rig, "agent.clean.before_files=sleep(2500)*1");

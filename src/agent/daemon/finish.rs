@@ -16,19 +16,19 @@ mod limits {
 
     /// How long to wait for the remaining leases to be ended and their workers cleaned, after the jobs' time to finish
     /// is up.
-    pub(super) const ENDING: Duration = Duration::from_secs(60);
+    pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long to wait for the cluster to learn that the agent has seen the retirements. This allows a few attempts.
-    pub(super) const LAST_WORD: Duration = Duration::from_secs(5);
+    pub(super) const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 impl Agent {
     /// Retires all workers. Jobs have `timeout` to finish, after which their leases are ended.
-    pub(super) async fn finish(&self, within: Duration) {
-        for (now, time) in [(false, within), (true, limits::ENDING)] {
+    pub(super) async fn finish(&self, timeout: Duration) {
+        for (now, time) in [(false, timeout), (true, limits::FORCED_RETIREMENT_TIMEOUT)] {
             let retired = join_all(self.workers.handles().map(|worker| self.retire(worker, now)));
             if tokio::time::timeout(time, retired).await.is_ok() {
                 tracing::info!("all workers are retired");
-                return self.say_farewell().await;
+                return self.acknowledge_retirements().await;
             }
             tracing::warn!(after = ?time, "some workers are not retired yet");
         }
@@ -54,9 +54,9 @@ impl Agent {
         drop(status.wait_for(|status| status.facts.retired.is_some()).await);
     }
 
-    async fn say_farewell(&self) {
+    async fn acknowledge_retirements(&self) {
         let retired = self.workers.retired();
-        if tokio::time::timeout(limits::LAST_WORD, self.sessions.farewell.said(&retired)).await.is_err() {
+        if tokio::time::timeout(limits::ACKNOWLEDGEMENT_TIMEOUT, self.sessions.farewell.said(&retired)).await.is_err() {
             tracing::warn!("the cluster did not respond, so it will keep the records of the retired workers for longer");
         }
     }

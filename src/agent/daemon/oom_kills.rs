@@ -15,21 +15,21 @@ use crate::worker::state::Assignment;
 const W1: &str = "pools/ci/workers/w-1";
 
 /// Starts an agent with these failpoints, and records an out-of-memory kill for its worker.
-async fn after_a_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
-    let folder = rig.home.path().join("state/oom");
+async fn start_agent_with_oom_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
+    let directory = rig.home.path().join("state/oom");
     let agent = AgentProcess::start(rig, failpoints);
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
     // Use a count above that of any real host, so that unrelated kills are not attributed to the worker.
     let host = u64::from(u32::MAX);
     let boot_id = crate::os::process::boot_id().unwrap();
     let record = serde_json::json!({ "boot_id": boot_id, "host": host, "jobs": { "1": 1 }, "run": 0 });
-    std::fs::create_dir_all(&folder).unwrap();
-    crate::os::record::write_unsynced(&folder.join("ci.w-1.json"), &record).unwrap();
+    std::fs::create_dir_all(&directory).unwrap();
+    crate::os::record::write_unsynced(&directory.join("ci.w-1.json"), &record).unwrap();
     agent
 }
 
 /// Returns the worker's kill count from the first receipt of this run or a later one.
-async fn kills_from(rig: &Rig, run: u64) -> Option<u64> {
+async fn reported_kills(rig: &Rig, run: u64) -> Option<u64> {
     rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
     let memory = rig.registry.memory.lock();
     let report = memory.reports.iter().find(|report| report.run >= run).unwrap();
@@ -37,7 +37,7 @@ async fn kills_from(rig: &Rig, run: u64) -> Option<u64> {
 }
 
 /// Leases and returns the worker. Returns the token of the resulting cleaning run.
-fn next_return(rig: &Rig) -> u64 {
+fn lease_and_return(rig: &Rig) -> u64 {
     let epoch = rig.registry.lease(W1, b"s");
     rig.registry.change(|memory| {
         let run = memory.assign(W1, "RETURNED");
@@ -47,7 +47,7 @@ fn next_return(rig: &Rig) -> u64 {
 }
 
 /// Waits for the agent to crash, and starts a new one.
-async fn next_agent(rig: &Rig, agent: AgentProcess) -> AgentProcess {
+async fn restart_after_crash(rig: &Rig, agent: AgentProcess) -> AgentProcess {
     let agent = parking_lot::Mutex::new(agent);
     eventually("the agent dies", || agent.lock().ended().is_some()).await;
     rig.lag(false);
@@ -57,28 +57,28 @@ async fn next_agent(rig: &Rig, agent: AgentProcess) -> AgentProcess {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_accepted_kill_is_not_the_next_jobs_when_the_answer_is_lost() {
+async fn accepted_kill_is_not_reported_again_after_a_lost_response() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lose_reports.store(usize::MAX, Ordering::SeqCst);
-    let agent = after_a_kill(&rig, "").await;
-    assert_eq!(kills_from(&rig, rig.registry.assign(W1)).await, Some(1));
-    assert_eq!(kills_from(&rig, next_return(&rig)).await, Some(0));
+    let agent = start_agent_with_oom_kill(&rig, "").await;
+    assert_eq!(reported_kills(&rig, rig.registry.assign(W1)).await, Some(1));
+    assert_eq!(reported_kills(&rig, lease_and_return(&rig)).await, Some(0));
     agent.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_accepted_kill_is_not_the_next_jobs_when_the_agent_dies_over_the_answer() {
+async fn accepted_kill_is_not_reported_again_after_an_agent_crash() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lags_with_report.store(true, Ordering::SeqCst);
-    let agent = after_a_kill(&rig, "agent.report.after_answer=abort*1").await;
-    assert_eq!(kills_from(&rig, rig.registry.assign(W1)).await, Some(1));
-    let agent = next_agent(&rig, agent).await;
-    assert_eq!(kills_from(&rig, next_return(&rig)).await, Some(0));
+    let agent = start_agent_with_oom_kill(&rig, "agent.report.after_answer=abort*1").await;
+    assert_eq!(reported_kills(&rig, rig.registry.assign(W1)).await, Some(1));
+    let agent = restart_after_crash(&rig, agent).await;
+    assert_eq!(reported_kills(&rig, lease_and_return(&rig)).await, Some(0));
     agent.stop();
 }
 
 #[test]
-fn only_a_worker_on_offer_or_a_lease_shows_that_a_receipt_was_accepted() {
+fn only_a_clean_state_or_a_lease_implies_an_accepted_receipt() {
     let passed = |state: State, run| {
         Assignment::passed(&v1::Assignment { state: state.into(), token: 9, run, ..Default::default() })
     };
@@ -92,11 +92,11 @@ fn only_a_worker_on_offer_or_a_lease_shows_that_a_receipt_was_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_whose_receipt_never_arrived_is_in_the_next_one() {
+async fn kill_from_an_unsent_receipt_is_reported_in_the_next_one() {
     let rig = Rig::new(1).await;
-    let agent = after_a_kill(&rig, "agent.report.before_send=abort*1").await;
-    let run = next_return(&rig);
-    let agent = next_agent(&rig, agent).await;
-    assert_eq!(kills_from(&rig, run + 1).await, Some(1));
+    let agent = start_agent_with_oom_kill(&rig, "agent.report.before_send=abort*1").await;
+    let run = lease_and_return(&rig);
+    let agent = restart_after_crash(&rig, agent).await;
+    assert_eq!(reported_kills(&rig, run + 1).await, Some(1));
     agent.stop();
 }

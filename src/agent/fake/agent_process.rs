@@ -20,16 +20,16 @@ use crate::daemon::Agent;
 use crate::host::trial::{NEVER, launcher};
 
 /// The environment variable that holds the state directory. If it is set, [`helper`] runs an agent.
-const STATE: &str = "REMUDA_TEST_AGENT_STATE";
+const STATE_DIR_VAR: &str = "REMUDA_TEST_AGENT_STATE";
 /// The environment variable that holds the registry's endpoints, separated by commas.
-const ENDPOINTS: &str = "REMUDA_TEST_AGENT_ENDPOINTS";
+const ENDPOINTS_VAR: &str = "REMUDA_TEST_AGENT_ENDPOINTS";
 
 #[test]
 fn helper() {
-    let Some(state) = std::env::var_os(STATE) else { return };
+    let Some(state) = std::env::var_os(STATE_DIR_VAR) else { return };
     let worker = WorkerConfig { pool: "ci".into(), name: "w-1".into(), ..WorkerConfig::default() };
     let config = AgentConfig {
-        endpoints: std::env::var(ENDPOINTS).unwrap().split(',').map(str::to_owned).collect(),
+        endpoints: std::env::var(ENDPOINTS_VAR).unwrap().split(',').map(str::to_owned).collect(),
         state_dir: state.into(),
         workers: vec![worker],
         ..AgentConfig::default()
@@ -58,8 +58,8 @@ impl AgentProcess {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(rig.home.path().join("log")).unwrap();
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "fake::agent_process::helper", "--nocapture", "--test-threads=1"])
-            .env(STATE, rig.home.path().join("state"))
-            .env(ENDPOINTS, endpoints.join(","))
+            .env(STATE_DIR_VAR, rig.home.path().join("state"))
+            .env(ENDPOINTS_VAR, endpoints.join(","))
             .env("REMUDA_FAILPOINTS", failpoints)
             .env("REMUDA_FAILPOINT_MARKS", &marks)
             .env_remove("REMUDA_FAILPOINT_GATE")

@@ -14,28 +14,28 @@ use crate::worker::state::CleaningRun;
 
 /// A fake cleaner whose runs succeed immediately, unless a test holds them.
 #[derive(Default)]
-pub(crate) struct Idler {
+pub(crate) struct FakeCleaner {
     hold: watch::Sender<bool>,
     log: Arc<Mutex<Log>>,
 }
 
 #[derive(Default)]
 struct Log {
-    at_work: Vec<(String, u64)>,
+    in_progress: Vec<(String, u64)>,
     finished: Vec<(String, u64)>,
-    most: usize,
+    peak: usize,
     overlapped: bool,
 }
 
-impl Idler {
+impl FakeCleaner {
     /// Blocks all runs, including those in progress, or releases them.
     pub(crate) fn hold(&self, hold: bool) {
         self.hold.send_replace(hold);
     }
 
     /// Returns the worker and token of each run in progress.
-    pub(crate) fn at_work(&self) -> Vec<(String, u64)> {
-        self.log.lock().at_work.clone()
+    pub(crate) fn in_progress(&self) -> Vec<(String, u64)> {
+        self.log.lock().in_progress.clone()
     }
 
     /// Returns the worker and token of each completed run.
@@ -44,8 +44,8 @@ impl Idler {
     }
 
     /// Returns the highest number of runs that were in progress at the same time.
-    pub(crate) fn most_at_once(&self) -> usize {
-        self.log.lock().most
+    pub(crate) fn peak_concurrency(&self) -> usize {
+        self.log.lock().peak
     }
 
     /// Returns `true` if any worker ever had two runs in progress at the same time.
@@ -54,7 +54,7 @@ impl Idler {
     }
 }
 
-impl Cleaner for Idler {
+impl Cleaner for FakeCleaner {
     fn clean(
         &self,
         worker: &str,
@@ -66,9 +66,9 @@ impl Cleaner for Idler {
         Box::pin(async move {
             {
                 let mut log = log.lock();
-                log.overlapped |= log.at_work.iter().any(|(other, _)| *other == entry.0);
-                log.at_work.push(entry.clone());
-                log.most = log.most.max(log.at_work.len());
+                log.overlapped |= log.in_progress.iter().any(|(other, _)| *other == entry.0);
+                log.in_progress.push(entry.clone());
+                log.peak = log.peak.max(log.in_progress.len());
             }
             let done = tokio::select! {
                 () = async { drop(hold.wait_for(|hold| !hold).await) } => true,
@@ -79,7 +79,7 @@ impl Cleaner for Idler {
                 }
             };
             let mut log = log.lock();
-            log.at_work.retain(|other| *other != entry);
+            log.in_progress.retain(|other| *other != entry);
             if !done {
                 return None;
             }

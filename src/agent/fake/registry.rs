@@ -22,11 +22,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-pub(super) type Answer<T> = Result<Response<T>, Status>;
+pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The state of the fake cluster, including the requests that it has received.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct ClusterState {
     pub(crate) revision: u64,
     pub(crate) token: u64,
     /// The incarnation and session ID of the open session, if there is one.
@@ -51,7 +51,7 @@ pub(crate) struct Memory {
 
 /// A fake cluster, shared by all its replicas.
 pub(crate) struct Registry {
-    pub(crate) memory: Mutex<Memory>,
+    pub(crate) memory: Mutex<ClusterState>,
     changed: watch::Sender<u64>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Faults {
     /// Whether watches start to lag at the next report, so that the agent learns the outcome only from the response.
     pub(crate) lags_with_report: AtomicBool,
     /// Whether the replica acts like an older release that does not support report streams.
-    pub(crate) knows_no_streams: AtomicBool,
+    pub(crate) lacks_report_streams: AtomicBool,
     /// The number of calls received.
     pub(crate) served: AtomicUsize,
 }
@@ -83,7 +83,7 @@ pub(crate) struct Replica {
 
 impl Registry {
     pub(crate) fn new() -> Arc<Registry> {
-        let memory = Memory { revision: 100, token: 1_000, refusal: "POOL_NOT_FOUND", ..Memory::default() };
+        let memory = ClusterState { revision: 100, token: 1_000, refusal: "POOL_NOT_FOUND", ..ClusterState::default() };
         Arc::new(Registry { memory: Mutex::new(memory), changed: watch::Sender::new(100) })
     }
 
@@ -103,7 +103,7 @@ impl Registry {
     }
 
     /// Applies a change to the state as one new revision.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Memory) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
         let mut memory = self.memory.lock();
         memory.revision += 1;
         let changed = change(&mut memory);
@@ -112,9 +112,9 @@ impl Registry {
     }
 
     /// Waits until the state satisfies `condition`. Panics after ten seconds.
-    pub(crate) async fn until(&self, what: &str, wanted: impl Fn(&Memory) -> bool) {
+    pub(crate) async fn until(&self, what: &str, condition: impl Fn(&ClusterState) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
-            while !wanted(&self.memory.lock()) {
+            while !condition(&self.memory.lock()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -151,16 +151,16 @@ impl Registry {
                 ..Default::default()
             };
             let state = v1::worker::State::Busy.into();
-            memory.show(worker, v1::Assignment { state, lease: Some(lease), ..Default::default() });
+            memory.set_assignment(worker, v1::Assignment { state, lease: Some(lease), ..Default::default() });
             memory.token
         })
     }
 }
 
-impl Memory {
+impl ClusterState {
     fn admit(&self, agent: &str) -> Result<(), Status> {
-        let is_stranger = self.enrolled.as_ref().is_some_and(|enrolled| !enrolled.iter().any(|other| other == agent));
-        if is_stranger { Err(refusal(reasons::AGENT_NOT_ENROLLED)) } else { Ok(()) }
+        let is_unenrolled = self.enrolled.as_ref().is_some_and(|enrolled| !enrolled.iter().any(|other| other == agent));
+        if is_unenrolled { Err(refusal(reasons::AGENT_NOT_ENROLLED)) } else { Ok(()) }
     }
 
     fn heartbeat_interval(&self) -> Option<prost_types::Duration> {
@@ -168,14 +168,14 @@ impl Memory {
         Some(prost_types::Duration { seconds, nanos })
     }
 
-    fn show(&mut self, worker: &str, assignment: v1::Assignment) {
+    fn set_assignment(&mut self, worker: &str, assignment: v1::Assignment) {
         let assignment = v1::Assignment { worker: worker.into(), token: self.token, ..assignment };
         self.assignments.insert(worker.into(), assignment);
     }
 
     pub(crate) fn retire(&mut self, worker: &str) {
         let (state, retired_reason) = (v1::worker::State::Retired.into(), "OPERATOR".into());
-        self.show(worker, v1::Assignment { state, retired_reason, ..Default::default() });
+        self.set_assignment(worker, v1::Assignment { state, retired_reason, ..Default::default() });
     }
 
     pub(crate) fn assign(&mut self, worker: &str, cause: &str) -> u64 {
@@ -200,7 +200,7 @@ impl Memory {
         let cause = cause.to_owned();
         let run = v1::RunAssignment { run: self.token, attempt: 1, cause, plan: Some(plan), ..Default::default() };
         let state = v1::worker::State::Cleaning.into();
-        self.show(worker, v1::Assignment { state, run: Some(run), ..Default::default() });
+        self.set_assignment(worker, v1::Assignment { state, run: Some(run), ..Default::default() });
         self.token
     }
 }
@@ -216,7 +216,7 @@ fn refusal(reason: &Reason) -> Status {
     Status::with_error_details(reason.code, reason.meaning, details)
 }
 
-fn ended() -> Status {
+fn session_ended_error() -> Status {
     refusal(reasons::SESSION_ENDED)
 }
 
@@ -224,12 +224,12 @@ pub(super) fn header(revision: u64) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision, term: 3, ..Default::default() })
 }
 
-fn take_one(count: &AtomicUsize) -> bool {
+fn decrement_if_positive(count: &AtomicUsize) -> bool {
     count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
 }
 
 impl Service {
-    async fn enter(&self) {
+    async fn begin_call(&self) {
         self.faults.served.fetch_add(1, Ordering::SeqCst);
         if self.faults.silent.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
@@ -254,7 +254,7 @@ impl Service {
                 live.then(|| v1::WatchAssignmentsResponse { header: header(at), assignments, whole, more: false })
             };
             let Some(message) = message else {
-                let _ = stream.send(Err(ended())).await;
+                let _ = stream.send(Err(session_ended_error())).await;
                 return;
             };
             if at >= min && !self.faults.silent.load(Ordering::SeqCst) {
@@ -270,8 +270,8 @@ impl Service {
 
 #[tonic::async_trait]
 impl AgentService for Service {
-    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Answer<v1::OpenSessionResponse> {
-        self.enter().await;
+    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> RpcResult<v1::OpenSessionResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let answer = self.registry.change(|memory| {
             memory.admit(&asked.agent_id)?;
@@ -300,7 +300,7 @@ impl AgentService for Service {
             let heartbeat_interval = memory.heartbeat_interval();
             Ok(v1::OpenSessionResponse { header: header(session), session, heartbeat_interval, workers })
         })?;
-        if take_one(&self.faults.lose_opens) {
+        if decrement_if_positive(&self.faults.lose_opens) {
             return Err(Status::unavailable("the answer was lost"));
         }
         Ok(Response::new(answer))
@@ -311,21 +311,21 @@ impl AgentService for Service {
     async fn watch_assignments(
         &self,
         request: Request<v1::WatchAssignmentsRequest>,
-    ) -> Answer<Self::WatchAssignmentsStream> {
-        self.enter().await;
+    ) -> RpcResult<Self::WatchAssignmentsStream> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let (sender, stream) = mpsc::channel(16);
         tokio::spawn(self.clone().watch(asked.session, asked.min_revision, sender));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Answer<v1::HeartbeatResponse> {
-        self.enter().await;
+    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> RpcResult<v1::HeartbeatResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         let mut memory = self.registry.memory.lock();
         memory.admit(&asked.agent_id)?;
         if memory.session.is_none_or(|(_, session)| session != asked.session) {
-            return Err(ended());
+            return Err(session_ended_error());
         }
         memory.heartbeats.push(asked);
         Ok(Response::new(v1::HeartbeatResponse {
@@ -335,8 +335,8 @@ impl AgentService for Service {
         }))
     }
 
-    async fn report_cleaning(&self, request: Request<v1::ReportCleaningRequest>) -> Answer<v1::ReportCleaningResponse> {
-        self.enter().await;
+    async fn report_cleaning(&self, request: Request<v1::ReportCleaningRequest>) -> RpcResult<v1::ReportCleaningResponse> {
+        self.begin_call().await;
         let asked = request.into_inner();
         if self.faults.lags_with_report.swap(false, Ordering::SeqCst) {
             self.faults.lags.store(true, Ordering::SeqCst);
@@ -344,16 +344,16 @@ impl AgentService for Service {
         let revision = self.registry.change(|memory| {
             memory.reports.push(asked.clone());
             if memory.session.is_none_or(|(_, session)| session != asked.session) {
-                return Err(ended());
+                return Err(session_ended_error());
             }
             if !memory.accepted.contains(&asked.run) {
                 memory.accepted.push(asked.run);
                 let state = v1::worker::State::Available.into();
-                memory.show(&asked.worker, v1::Assignment { state, ..Default::default() });
+                memory.set_assignment(&asked.worker, v1::Assignment { state, ..Default::default() });
             }
             Ok(memory.revision)
         })?;
-        if take_one(&self.faults.lose_reports) {
+        if decrement_if_positive(&self.faults.lose_reports) {
             return Err(Status::unavailable("the answer was lost"));
         }
         Ok(Response::new(v1::ReportCleaningResponse {
@@ -368,8 +368,8 @@ impl AgentService for Service {
     async fn stream_reports(
         &self,
         request: Request<Streaming<v1::StreamReportsRequest>>,
-    ) -> Answer<Self::StreamReportsStream> {
-        if self.faults.knows_no_streams.load(Ordering::SeqCst) {
+    ) -> RpcResult<Self::StreamReportsStream> {
+        if self.faults.lacks_report_streams.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no streams"));
         }
         let (service, mut reports) = (self.clone(), request.into_inner());
@@ -378,10 +378,10 @@ impl AgentService for Service {
             while let Ok(Some(message)) = reports.message().await {
                 let mut answers = Vec::new();
                 for v1::TaggedReport { tag, report } in message.reports {
-                    use v1::report_answer::Answer;
+                    use v1::report_answer::RpcResult;
                     let answer = match service.report_cleaning(Request::new(report.expect("a report"))).await {
-                        Ok(answer) => Answer::ReportCleaning(answer.into_inner()),
-                        Err(status) => Answer::Failure(v1::CallFailure {
+                        Ok(answer) => RpcResult::ReportCleaning(answer.into_inner()),
+                        Err(status) => RpcResult::Failure(v1::CallFailure {
                             code: status.code() as i32,
                             message: status.message().to_owned(),
                             details: status.details().to_vec(),
@@ -400,7 +400,7 @@ impl AgentService for Service {
 
 #[tonic::async_trait]
 impl AccessService for Service {
-    async fn enrol_agent(&self, request: Request<v1::EnrolAgentRequest>) -> Answer<v1::EnrolAgentResponse> {
+    async fn enrol_agent(&self, request: Request<v1::EnrolAgentRequest>) -> RpcResult<v1::EnrolAgentResponse> {
         let is_signed = request.metadata().contains_key("authorization");
         let asked = request.into_inner();
         let revision = self.registry.change(|memory| {
@@ -412,16 +412,16 @@ impl AccessService for Service {
         Ok(Response::new(v1::EnrolAgentResponse { header: header(revision) }))
     }
 
-    async fn who_am_i(&self, _: Request<v1::WhoAmIRequest>) -> Answer<v1::WhoAmIResponse> {
+    async fn who_am_i(&self, _: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn create_account(&self, _: Request<v1::CreateAccountRequest>) -> Answer<v1::CreateAccountResponse> {
+    async fn create_account(&self, _: Request<v1::CreateAccountRequest>) -> RpcResult<v1::CreateAccountResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn list_accounts(&self, _: Request<v1::ListAccountsRequest>) -> Answer<v1::ListAccountsResponse> {
+    async fn list_accounts(&self, _: Request<v1::ListAccountsRequest>) -> RpcResult<v1::ListAccountsResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn remove_account(&self, _: Request<v1::RemoveAccountRequest>) -> Answer<v1::RemoveAccountResponse> {
+    async fn remove_account(&self, _: Request<v1::RemoveAccountRequest>) -> RpcResult<v1::RemoveAccountResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
 }
@@ -430,39 +430,39 @@ impl AccessService for Service {
 impl LeaseService for Service {
     type StreamCallsStream = ReceiverStream<Result<v1::StreamCallsResponse, Status>>;
 
-    async fn stream_calls(&self, _: Request<Streaming<v1::StreamCallsRequest>>) -> Answer<Self::StreamCallsStream> {
+    async fn stream_calls(&self, _: Request<Streaming<v1::StreamCallsRequest>>) -> RpcResult<Self::StreamCallsStream> {
         Err(Status::unimplemented("agents do not call it"))
     }
 
-    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> Answer<v1::GetLeaseResponse> {
+    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
         let memory = self.registry.memory.lock();
         let lease = memory.leases.get(&request.into_inner().worker).cloned();
         let lease = Some(lease.ok_or_else(|| refusal(reasons::LEASE_NOT_FOUND))?);
         Ok(Response::new(v1::GetLeaseResponse { header: header(memory.revision), lease }))
     }
 
-    async fn acquire_worker(&self, _: Request<v1::AcquireWorkerRequest>) -> Answer<v1::AcquireWorkerResponse> {
+    async fn acquire_worker(&self, _: Request<v1::AcquireWorkerRequest>) -> RpcResult<v1::AcquireWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn cancel_acquire(&self, _: Request<v1::CancelAcquireRequest>) -> Answer<v1::CancelAcquireResponse> {
+    async fn cancel_acquire(&self, _: Request<v1::CancelAcquireRequest>) -> RpcResult<v1::CancelAcquireResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn renew_leases(&self, _: Request<v1::RenewLeasesRequest>) -> Answer<v1::RenewLeasesResponse> {
+    async fn renew_leases(&self, _: Request<v1::RenewLeasesRequest>) -> RpcResult<v1::RenewLeasesResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> Answer<v1::ReturnWorkerResponse> {
+    async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> RpcResult<v1::ReturnWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> Answer<v1::GetReturnResponse> {
+    async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> RpcResult<v1::GetReturnResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn list_returns(&self, _: Request<v1::ListReturnsRequest>) -> Answer<v1::ListReturnsResponse> {
+    async fn list_returns(&self, _: Request<v1::ListReturnsRequest>) -> RpcResult<v1::ListReturnsResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
     async fn get_request_outcome(
         &self,
         _: Request<v1::GetRequestOutcomeRequest>,
-    ) -> Answer<v1::GetRequestOutcomeResponse> {
+    ) -> RpcResult<v1::GetRequestOutcomeResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
 use super::eventually;
-use super::idler::Idler;
+use super::idler::FakeCleaner;
 use super::registry::{Registry, Replica};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
@@ -33,7 +33,7 @@ use crate::worker::{AgentContext, Cleaner, Workers};
 pub(crate) struct Rig {
     pub(crate) registry: Arc<Registry>,
     pub(crate) replicas: Vec<Replica>,
-    pub(crate) cleaner: Arc<Idler>,
+    pub(crate) cleaner: Arc<FakeCleaner>,
     pub(crate) home: tempfile::TempDir,
     /// The credentials with which the rig's agents join the cluster, if any.
     pub(crate) joining: Option<Joining>,
@@ -43,7 +43,7 @@ pub(crate) struct Rig {
 pub(crate) struct SessionAgent {
     pub(crate) workers: Arc<Workers>,
     stop: CancellationToken,
-    keeping: tokio::task::JoinHandle<Result<(), FolderError>>,
+    session_task: tokio::task::JoinHandle<Result<(), FolderError>>,
 }
 
 impl Rig {
@@ -53,7 +53,7 @@ impl Rig {
         for _ in 0..replicas {
             served.push(registry.replica().await);
         }
-        let (cleaner, home) = (Arc::new(Idler::default()), tempfile::tempdir().unwrap());
+        let (cleaner, home) = (Arc::new(FakeCleaner::default()), tempfile::tempdir().unwrap());
         Rig { registry, replicas: served, cleaner, home, joining: None }
     }
 
@@ -113,8 +113,8 @@ impl Rig {
         let (host, farewell) = (description, Farewell::default());
         let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, live, farewell };
         let until = stop.clone();
-        let keeping = tokio::spawn(async move { sessions.keep(&until).await });
-        SessionAgent { workers, stop, keeping }
+        let session_task = tokio::spawn(async move { sessions.keep(&until).await });
+        SessionAgent { workers, stop, session_task }
     }
 }
 
@@ -122,7 +122,7 @@ impl SessionAgent {
     /// Stops the agent and waits for all its tasks, so that its state directory can be opened again.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
-        self.keeping.await.unwrap().unwrap();
+        self.session_task.await.unwrap().unwrap();
         self.workers.stop().await;
         let folder = Arc::downgrade(&self.workers.context().folder);
         drop(self.workers);
@@ -135,7 +135,7 @@ pub(crate) struct HostAgent {
     pub(crate) endpoint: String,
     pub(crate) shutdown: CancellationToken,
     pub(crate) orphaned: CancellationToken,
-    living: tokio::task::JoinHandle<anyhow::Result<()>>,
+    task: tokio::task::JoinHandle<anyhow::Result<()>>,
 }
 
 impl Rig {
@@ -159,11 +159,11 @@ impl Rig {
         let agent = Agent::start(config, launcher()).await.unwrap();
         let (shutdown, orphaned) = (CancellationToken::new(), CancellationToken::new());
         let (endpoint, drain) = (agent.sessions.host.execution_endpoint.clone(), config.drain);
-        let (until, or) = (shutdown.clone(), orphaned.clone());
+        let (until, orphaned_token) = (shutdown.clone(), orphaned.clone());
         let opens = self.registry.memory.lock().opens.len();
-        let living = tokio::spawn(async move { agent.live(&until, &or, drain).await });
+        let task = tokio::spawn(async move { agent.live(&until, &orphaned_token, drain).await });
         self.registry.until("a session", |memory| memory.opens.len() > opens).await;
-        HostAgent { endpoint, shutdown, orphaned, living }
+        HostAgent { endpoint, shutdown, orphaned, task }
     }
 }
 
@@ -192,6 +192,6 @@ impl HostAgent {
 
     /// Waits for the agent to exit without asking it to.
     pub(crate) async fn ended(self) {
-        tokio::time::timeout(Duration::from_secs(10), self.living).await.expect("in time").unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(10), self.task).await.expect("in time").unwrap().unwrap();
     }
 }

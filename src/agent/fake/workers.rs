@@ -4,11 +4,11 @@ use remuda_wire::v1;
 use remuda_wire::v1::worker_service_server::WorkerService;
 use tonic::{Request, Response, Status};
 
-use super::registry::{Answer, Service, header};
+use super::registry::{RpcResult, Service, header};
 
 #[tonic::async_trait]
 impl WorkerService for Service {
-    async fn retire_worker(&self, request: Request<v1::RetireWorkerRequest>) -> Answer<v1::RetireWorkerResponse> {
+    async fn retire_worker(&self, request: Request<v1::RetireWorkerRequest>) -> RpcResult<v1::RetireWorkerResponse> {
         let revision = self.registry.change(|memory| {
             memory.retire(&request.into_inner().name);
             memory.revision
@@ -16,34 +16,34 @@ impl WorkerService for Service {
         Ok(Response::new(v1::RetireWorkerResponse { header: header(revision), worker: None }))
     }
 
-    async fn get_worker(&self, _: Request<v1::GetWorkerRequest>) -> Answer<v1::GetWorkerResponse> {
+    async fn get_worker(&self, _: Request<v1::GetWorkerRequest>) -> RpcResult<v1::GetWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn list_workers(&self, _: Request<v1::ListWorkersRequest>) -> Answer<v1::ListWorkersResponse> {
+    async fn list_workers(&self, _: Request<v1::ListWorkersRequest>) -> RpcResult<v1::ListWorkersResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
     async fn get_worker_history(
         &self,
         _: Request<v1::GetWorkerHistoryRequest>,
-    ) -> Answer<v1::GetWorkerHistoryResponse> {
+    ) -> RpcResult<v1::GetWorkerHistoryResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn cordon_worker(&self, _: Request<v1::CordonWorkerRequest>) -> Answer<v1::CordonWorkerResponse> {
+    async fn cordon_worker(&self, _: Request<v1::CordonWorkerRequest>) -> RpcResult<v1::CordonWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn uncordon_worker(&self, _: Request<v1::UncordonWorkerRequest>) -> Answer<v1::UncordonWorkerResponse> {
+    async fn uncordon_worker(&self, _: Request<v1::UncordonWorkerRequest>) -> RpcResult<v1::UncordonWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn drain_worker(&self, _: Request<v1::DrainWorkerRequest>) -> Answer<v1::DrainWorkerResponse> {
+    async fn drain_worker(&self, _: Request<v1::DrainWorkerRequest>) -> RpcResult<v1::DrainWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn set_maintenance(&self, _: Request<v1::SetMaintenanceRequest>) -> Answer<v1::SetMaintenanceResponse> {
+    async fn set_maintenance(&self, _: Request<v1::SetMaintenanceRequest>) -> RpcResult<v1::SetMaintenanceResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn resume_worker(&self, _: Request<v1::ResumeWorkerRequest>) -> Answer<v1::ResumeWorkerResponse> {
+    async fn resume_worker(&self, _: Request<v1::ResumeWorkerRequest>) -> RpcResult<v1::ResumeWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn release_worker(&self, _: Request<v1::ReleaseWorkerRequest>) -> Answer<v1::ReleaseWorkerResponse> {
+    async fn release_worker(&self, _: Request<v1::ReleaseWorkerRequest>) -> RpcResult<v1::ReleaseWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
 }

@@ -26,15 +26,15 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout of the whole check if the plan does not specify one.
-    pub(super) const CHECK: Duration = Duration::from_secs(10);
+    pub(super) const DEFAULT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
     /// The minimum time allowed for measuring, even if the probes left less. Measuring only reads a few kernel files,
     /// but a hung file system can block it.
-    pub(super) const MEASURE: Duration = Duration::from_secs(1);
+    pub(super) const MIN_MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
     /// How long to wait for the response to the agent's first heartbeat, which is needed to measure latency and clock
     /// skew.
-    pub(super) const FIRST_BEAT: Duration = Duration::from_millis(500);
+    pub(super) const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
     /// The maximum length of a probe's detail text in the receipt, in bytes.
-    pub(super) const DETAIL: usize = 256;
+    pub(super) const MAX_DETAIL_BYTES: usize = 256;
 }
 
 /// A health check in progress.
@@ -42,28 +42,28 @@ mod limits {
 pub struct Check<'a> {
     plan: &'a CleaningPlan,
     target: &'a Target,
-    begun: Instant,
+    started: Instant,
     time: Duration,
 }
 
 impl<'a> Check<'a> {
     /// Starts a check. Its timeout runs from now.
     pub fn begin(plan: &'a CleaningPlan, target: &'a Target) -> Self {
-        let time = duration_or(plan.check_timeout.as_ref(), limits::CHECK);
-        Self { plan, target, begun: Instant::now(), time }
+        let time = duration_or(plan.check_timeout.as_ref(), limits::DEFAULT_CHECK_TIMEOUT);
+        Self { plan, target, started: Instant::now(), time }
     }
 
-    fn left(&self) -> Duration {
-        self.time.saturating_sub(self.begun.elapsed())
+    fn time_left(&self) -> Duration {
+        self.time.saturating_sub(self.started.elapsed())
     }
 
     /// Runs the plan's probes.
     pub async fn probes(&self, cancel: &CancellationToken) -> Vec<ProbeResult> {
         let mut results = Vec::with_capacity(self.plan.probes.len());
-        let mut late: Option<&str> = None;
+        let mut timed_out_probe: Option<&str> = None;
         for planned in &self.plan.probes {
-            if let Some(late) = late {
-                let why = format!("health.check_timeout ({:?}) ran out during {late}", self.time);
+            if let Some(timed_out_probe) = timed_out_probe {
+                let why = format!("health.check_timeout ({:?}) ran out during {timed_out_probe}", self.time);
                 results.push(skipped(&planned.name, &why));
                 continue;
             }
@@ -72,10 +72,10 @@ impl<'a> Check<'a> {
             tokio::pin!(tried);
             let result = tokio::select! {
                 result = &mut tried => result,
-                () = tokio::time::sleep(self.left()) => {
-                    late = Some(&planned.name);
+                () = tokio::time::sleep(self.time_left()) => {
+                    timed_out_probe = Some(&planned.name);
                     ended.cancel();
-                    self.out_of_time(tried.await)
+                    self.mark_timed_out(tried.await)
                 }
             };
             results.push(result);
@@ -84,7 +84,7 @@ impl<'a> Check<'a> {
     }
 
     /// Marks the result of a probe that was interrupted by the check's timeout as timed out.
-    fn out_of_time(&self, result: ProbeResult) -> ProbeResult {
+    fn mark_timed_out(&self, result: ProbeResult) -> ProbeResult {
         let detail = format!("killed: still running when health.check_timeout ({:?}) ran out", self.time);
         ProbeResult { passed: false, outcome: Outcome::TimedOut.into(), detail, ..result }
     }
@@ -94,11 +94,11 @@ impl<'a> Check<'a> {
         let roots = self.target.roots.clone();
         let worker = roots.worker().to_owned();
         let distance = roots.host().distance();
-        distance.first(limits::FIRST_BEAT.min(self.left())).await;
-        let folder = roots.folder();
+        distance.first(limits::FIRST_HEARTBEAT_TIMEOUT.min(self.time_left())).await;
+        let directory = roots.folder();
         // This only reads, so it is safe to abandon the thread if it hangs in an unresponsive file system.
-        let looking = tokio::task::spawn_blocking(move || {
-            let measures = measure(&folder)?;
+        let measuring = tokio::task::spawn_blocking(move || {
+            let measures = measure(&directory)?;
             // If the kills cannot be counted, omit them and keep the other measurements.
             let failed = |error: &std::io::Error| {
                 tracing::warn!(worker = roots.worker(), %error, "cannot count out-of-memory kills");
@@ -106,9 +106,9 @@ impl<'a> Check<'a> {
             let kills = oom::kills(&roots).inspect_err(failed).unwrap_or_default();
             Ok::<_, std::io::Error>(Measures { oom_kills_host: kills.host, oom_kills_worker: kills.worker, ..measures })
         });
-        let looked = tokio::time::timeout(self.left().max(limits::MEASURE), looking).await;
-        let measures = match looked {
-            Ok(looked) => looked.map_err(std::io::Error::other).flatten(),
+        let measured = tokio::time::timeout(self.time_left().max(limits::MIN_MEASURE_TIMEOUT), measuring).await;
+        let measures = match measured {
+            Ok(measured) => measured.map_err(std::io::Error::other).flatten(),
             Err(_) => Err(std::io::ErrorKind::TimedOut.into()),
         };
         let unmeasured = |error: &std::io::Error| tracing::warn!(worker, %error, "cannot measure the host's health");
@@ -119,7 +119,7 @@ impl<'a> Check<'a> {
 
 /// Returns the result for a probe that was not run.
 pub fn skipped(name: &str, why: &str) -> ProbeResult {
-    let detail = cut(&format!("not tried: {why}"), limits::DETAIL).to_owned();
+    let detail = cut(&format!("not tried: {why}"), limits::MAX_DETAIL_BYTES).to_owned();
     ProbeResult {
         name: name.to_owned(),
         passed: false,

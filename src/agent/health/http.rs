@@ -24,11 +24,11 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of redirects in one probe attempt.
-    pub(super) const REDIRECTS: usize = 10;
+    pub(super) const MAX_REDIRECTS: usize = 10;
     /// The maximum number of bytes read from a response.
-    pub(super) const HEAD: u64 = 64 << 10;
+    pub(super) const MAX_HEAD_BYTES: u64 = 64 << 10;
     /// How long to wait for the headers of a redirect after its status line. Some servers never finish sending them.
-    pub(super) const HEADERS: Duration = Duration::from_millis(300);
+    pub(super) const HEADERS_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
 /// The parts of an HTTP response that the agent uses.
@@ -52,7 +52,7 @@ pub(crate) fn request(method: &str, host: &str, path: &str, headers: &str) -> St
 /// Sends a request and returns the head of the response.
 pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Head> {
     stream.write_all(request.as_bytes()).await?;
-    let mut response = BufReader::new(stream).take(limits::HEAD);
+    let mut response = BufReader::new(stream).take(limits::MAX_HEAD_BYTES);
     loop {
         let line = loop {
             match next_line(&mut response).await? {
@@ -66,7 +66,7 @@ pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Hea
             Some(100 | 102..=199) => while next_line(&mut response).await?.is_some_and(|line| !line.is_empty()) {},
             Some(status) => {
                 let location = async { if is_redirect(status) { location(&mut response).await } else { None } };
-                let location = tokio::time::timeout(limits::HEADERS, location).await.unwrap_or_default();
+                let location = tokio::time::timeout(limits::HEADERS_TIMEOUT, location).await.unwrap_or_default();
                 return Ok(Head { status, line, location });
             }
             None => {
@@ -110,13 +110,13 @@ struct Url {
 }
 
 /// Makes one attempt of an HTTP probe. Both the success and the error describe the final response.
-pub(super) async fn http_try(http: &HttpProbe) -> Result<String, String> {
+pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, String> {
     let path = if http.path.is_empty() { "/" } else { &http.path };
     if path.chars().any(|c| c.is_ascii_control() || c == ' ') || !path.starts_with('/') {
         return Err(format!("{path:?} is not a path"));
     }
     let mut url = Url { host: http.host.clone(), port: http.port, path: path.to_owned() };
-    for _ in 0..=limits::REDIRECTS {
+    for _ in 0..=limits::MAX_REDIRECTS {
         let Head { status, line, location } = get(&url).await?;
         match status {
             200..=399 => match location.map(|location| (url.resolve_redirect(&location), location)) {
@@ -128,7 +128,7 @@ pub(super) async fn http_try(http: &HttpProbe) -> Result<String, String> {
             _ => return Err(format!("{line}, redirected to {}", url.path)),
         }
     }
-    Err(format!("more than {} redirects, the last to {}", limits::REDIRECTS, url.path))
+    Err(format!("more than {} redirects, the last to {}", limits::MAX_REDIRECTS, url.path))
 }
 
 async fn get(url: &Url) -> Result<Head, String> {
@@ -147,9 +147,9 @@ impl Url {
             return None;
         }
         let with_scheme = location.strip_prefix("//").map(|rest| format!("http://{rest}"));
-        let is_whole =
+        let is_absolute =
             with_scheme.is_some() || location.split(['/', '?']).next().is_some_and(|part| part.contains(':'));
-        if is_whole {
+        if is_absolute {
             let uri: Uri = with_scheme.as_deref().unwrap_or(location).parse().ok()?;
             let host = uri.host()?.trim_matches(['[', ']']);
             let own = super::probe::host_or_local(&self.host);
@@ -161,7 +161,7 @@ impl Url {
         let path = match location.chars().next() {
             Some('/') => location.to_owned(),
             None | Some('?') => format!("{here}{location}"),
-            Some(_) => format!("{}/{location}", here.rsplit_once('/').map_or("", |(folder, _)| folder)),
+            Some(_) => format!("{}/{location}", here.rsplit_once('/').map_or("", |(directory, _)| directory)),
         };
         Some(Self { path, ..self.clone() })
     }
@@ -175,7 +175,7 @@ mod tests {
     use crate::host::trial::NEVER;
 
     #[tokio::test]
-    async fn a_response_may_come_before_the_request_and_have_odd_headers() {
+    async fn accepts_an_early_response_with_malformed_headers() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     /// Probes a server that sends `response` and then either closes the connection or keeps it open.
-    async fn probed(answer: &[u8], closes: bool) -> Result<String, String> {
+    async fn probe_server(response: &[u8], closes: bool) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port().into();
         let probe = HttpProbe { host: String::new(), port, path: "/health".to_owned() };
@@ -194,17 +194,17 @@ mod tests {
             let (mut server, _) = listener.accept().await.unwrap();
             let mut request = [0; 1024];
             let _ = server.read(&mut request).await.unwrap();
-            server.write_all(answer).await.unwrap();
+            server.write_all(response).await.unwrap();
             (!closes).then_some(server)
         };
-        let (result, _held) = tokio::join!(tokio::time::timeout(NEVER, http_try(&probe)), serving);
+        let (result, _held) = tokio::join!(tokio::time::timeout(NEVER, probe_http(&probe)), serving);
         result.expect("the probe should not wait for more data")
     }
 
     #[tokio::test]
-    async fn a_status_line_is_all_that_an_answer_must_have() {
+    async fn response_needs_only_a_status_line() {
         let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X-Header: x\r\n".repeat(500));
-        let answers: [(&str, &[u8], bool); 12] = [
+        let responses: [(&str, &[u8], bool); 12] = [
             ("lines without a carriage return", b"HTTP/1.1 200 OK\nContent-Length: 0\n\n", true),
             ("no reason phrase", b"HTTP/1.1 204\r\n\r\n", true),
             ("no reason phrase, but its space", b"HTTP/1.1 204 \r\n\r\n", true),
@@ -222,20 +222,20 @@ mod tests {
             ("a redirect without its end", b"HTTP/1.1 302 Found\r\n", false),
             ("an answer before the answer", b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", true),
         ];
-        for (what, answer, closes) in answers {
-            let result = probed(answer, closes).await;
+        for (what, response, closes) in responses {
+            let result = probe_server(response, closes).await;
             assert!(result.as_ref().is_ok_and(|line| line.starts_with("HTTP/1.")), "{what}: {result:?}");
         }
         let refused: [(&str, &[u8]); 3] =
             [("no HTTP", b"200 OK\r\n"), ("nothing", b""), ("bad news", b"HTTP/1.0 500\n")];
-        for (what, answer) in refused {
-            let result = probed(answer, true).await;
+        for (what, response) in refused {
+            let result = probe_server(response, true).await;
             assert!(result.is_err(), "{what}: {result:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_query_is_sent_as_it_was_written() {
+    async fn query_string_is_sent_verbatim() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port().into();
         let probe = HttpProbe { host: String::new(), port, path: "/api/v1/query?query=up{job=\"x\"}>0".to_owned() };
@@ -246,13 +246,13 @@ mod tests {
             server.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             String::from_utf8_lossy(&request[..read]).into_owned()
         };
-        let (result, request) = tokio::join!(http_try(&probe), serving);
+        let (result, request) = tokio::join!(probe_http(&probe), serving);
         assert_eq!(result.as_deref(), Ok("HTTP/1.1 200 OK"));
         assert!(request.starts_with("GET /api/v1/query?query=up{job=\"x\"}>0 HTTP/1.1\r\n"), "{request}");
     }
 
     #[test]
-    fn a_redirect_is_followed_on_its_own_host_only() {
+    fn follows_redirects_only_on_the_same_host() {
         let here = Url { host: "app".to_owned(), port: 8080, path: "/health/live?full=1".to_owned() };
         let to = |location: &str| here.resolve_redirect(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path));
         let cases = [
@@ -263,8 +263,8 @@ mod tests {
             ("http://app", "app:80/"),
             ("//app:82/y", "app:82/y"),
         ];
-        for (location, led) in cases {
-            assert_eq!(to(location).as_deref(), Some(led), "{location}");
+        for (location, expected) in cases {
+            assert_eq!(to(location).as_deref(), Some(expected), "{location}");
         }
         for elsewhere in ["http://other/", "https://app/", "//other", "ftp://app/", "/a b", "http://app.other/"] {
             assert_eq!(to(elsewhere), None, "{elsewhere}");

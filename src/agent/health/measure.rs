@@ -24,31 +24,31 @@ use crate::os::kernel;
 ///
 /// Returns an error if the file system cannot be queried, or if a file in `/proc` is unreadable or has an unexpected
 /// format.
-pub fn measure(folder: &Path) -> io::Result<Measures> {
-    let disk = rustix::fs::statvfs(folder)?;
-    let (runnable, cpus) = runnable(&kernel::text("/proc/stat")?).ok_or_else(|| unreadable("/proc/stat"))?;
+pub fn measure(directory: &Path) -> io::Result<Measures> {
+    let disk = rustix::fs::statvfs(directory)?;
+    let (runnable, cpus) = runnable(&kernel::text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
     let meminfo = kernel::text("/proc/meminfo")?;
-    let memory = kibibytes(&meminfo, "MemAvailable").ok_or_else(|| unreadable("/proc/meminfo"))?.saturating_mul(1024);
+    let memory = kibibytes(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
     let load = kernel::text("/proc/loadavg")?;
-    let load = load.split(' ').next().and_then(|load| decimal(load, 3)).ok_or_else(|| unreadable("/proc/loadavg"))?;
+    let load = load.split(' ').next().and_then(|load| parse_fixed_point(load, 3)).ok_or_else(|| format_error("/proc/loadavg"))?;
     Ok(Measures {
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
         inodes_free_permille: permille(disk.f_favail, disk.f_files),
         memory_available_bytes: memory.min(memory_left().unwrap_or(u64::MAX)),
         // Do not count the current thread.
-        runnable_per_cpu_permille: small(runnable.saturating_sub(1) * 1000 / cpus),
+        runnable_per_cpu_permille: saturate_to_u32(runnable.saturating_sub(1) * 1000 / cpus),
         cpu_pressure_centipercent: pressure("cpu"),
         memory_pressure_centipercent: pressure("memory"),
         io_pressure_centipercent: pressure("io"),
-        load1_permille: small(load),
+        load1_permille: saturate_to_u32(load),
         swap_used_permille: swap_used(&meminfo),
-        read_only: Some(read_only(folder, disk.f_flag)),
+        read_only: Some(read_only(directory, disk.f_flag)),
         ..Measures::default()
     })
 }
 
-fn unreadable(file: &str) -> io::Error {
+fn format_error(file: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{file} has an unexpected format"))
 }
 
@@ -56,11 +56,11 @@ fn unreadable(file: &str) -> io::Error {
 fn permille(part: u64, whole: u64) -> u32 {
     match whole {
         0 => 1000,
-        whole => small((u128::from(part) * 1000 / u128::from(whole)).try_into().unwrap_or(u64::MAX)),
+        whole => saturate_to_u32((u128::from(part) * 1000 / u128::from(whole)).try_into().unwrap_or(u64::MAX)),
     }
 }
 
-fn small(number: u64) -> u32 {
+fn saturate_to_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -89,9 +89,9 @@ fn swap_used(meminfo: &str) -> Option<u32> {
 /// either.
 ///
 /// The test write uses an unnamed temporary file, so nothing is left behind if this process dies.
-fn read_only(folder: &Path, flags: StatVfsMountFlags) -> bool {
-    let nameless = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    let tried = rustix::fs::open(folder, nameless, Mode::RUSR | Mode::WUSR)
+fn read_only(directory: &Path, flags: StatVfsMountFlags) -> bool {
+    let tmpfile_flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let tried = rustix::fs::open(directory, tmpfile_flags, Mode::RUSR | Mode::WUSR)
         .and_then(|file| rustix::io::write(&file, b"x").map(drop));
     // Other errors mean that the disk is full, which other measurements report, or that the file system does not
     // support `O_TMPFILE`.
@@ -99,19 +99,19 @@ fn read_only(folder: &Path, flags: StatVfsMountFlags) -> bool {
 }
 
 /// Returns the `some avg10` pressure of a resource in units of 0.01%, or `None` if the kernel does not report it.
-fn pressure(what: &str) -> Option<u32> {
-    let text = kernel::text(format!("/proc/pressure/{what}")).ok()?;
+fn pressure(resource: &str) -> Option<u32> {
+    let text = kernel::text(format!("/proc/pressure/{resource}")).ok()?;
     some_avg10(&text)
 }
 
 fn some_avg10(text: &str) -> Option<u32> {
     let some = text.lines().find_map(|line| line.strip_prefix("some "))?;
     let value = some.split(' ').find_map(|field| field.strip_prefix("avg10="))?;
-    decimal(value, 2).map(small)
+    parse_fixed_point(value, 2).map(saturate_to_u32)
 }
 
 /// Parses a decimal number as an integer scaled by `10^digits`. For example, `12.34` with two digits is 1234.
-fn decimal(text: &str, digits: usize) -> Option<u64> {
+fn parse_fixed_point(text: &str, digits: usize) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fraction: String = fraction.chars().chain(std::iter::repeat('0')).take(digits).collect();
     format!("{whole}{fraction}").parse().ok()
@@ -122,28 +122,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_host_is_measured() {
-        let folder = tempfile::tempdir().unwrap();
-        let measures = measure(folder.path()).unwrap();
+    fn measures_this_host() {
+        let directory = tempfile::tempdir().unwrap();
+        let measures = measure(directory.path()).unwrap();
         assert!(measures.disk_free_bytes > 0 && measures.memory_available_bytes > 0);
         assert!(measures.disk_free_permille <= 1000 && measures.inodes_free_permille <= 1000);
         assert_eq!(measures.cpu_pressure_centipercent.is_some(), Path::new("/proc/pressure/cpu").exists());
         assert!(measures.read_only == Some(false) && measures.swap_used_permille.is_some());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "measuring must not leave files behind");
-        assert!(measure(&folder.path().join("none")).is_err());
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "measuring must not leave files behind");
+        assert!(measure(&directory.path().join("none")).is_err());
         assert_eq!(measure(Path::new("/proc")).unwrap().read_only, Some(false), "no place for files is not read-only");
-        assert!(read_only(folder.path(), StatVfsMountFlags::RDONLY));
+        assert!(read_only(directory.path(), StatVfsMountFlags::RDONLY));
     }
 
     #[test]
-    fn the_kernels_files_are_read_as_written() {
+    fn parses_proc_files() {
         assert_eq!(runnable("cpu  1 2\ncpu0 1\ncpu1 1\nintr 9\nprocs_running 5\n"), Some((5, 2)));
         assert_eq!(kibibytes("MemFree: 1 kB\nMemAvailable:    2048 kB\n", "MemAvailable"), Some(2048));
         let swap = |total, free| swap_used(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
         assert_eq!((swap(0, 0), swap(1_000, 1_000), swap(1_000, 250)), (Some(0), Some(0), Some(750)));
         assert_eq!(swap_used("MemFree: 1 kB\n"), None);
         assert_eq!(some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));
-        assert_eq!((decimal("0.5", 3), decimal("7", 2), decimal("x", 2)), (Some(500), Some(700), None));
+        assert_eq!((parse_fixed_point("0.5", 3), parse_fixed_point("7", 2), parse_fixed_point("x", 2)), (Some(500), Some(700), None));
         assert_eq!((permille(0, 0), permille(1, 3), permille(u64::MAX, u64::MAX)), (1000, 333, 1000));
     }
 }

@@ -10,8 +10,8 @@ use crate::os::{cgroup, kernel, mounts};
 /// is no limit.
 pub(super) fn memory_left() -> Option<u64> {
     // Cache both paths. They do not change, and a host may have thousands of mounts to search.
-    static OWN: OnceLock<Option<(PathBuf, PathBuf)>> = OnceLock::new();
-    let own = OWN.get_or_init(|| {
+    static CGROUP_PATHS: OnceLock<Option<(PathBuf, PathBuf)>> = OnceLock::new();
+    let own = CGROUP_PATHS.get_or_init(|| {
         let root = mounts::read().ok()?.into_iter().find(|mount| mount.kind == b"cgroup2")?.point;
         // Inside a container, the process's own cgroup appears as the root.
         let own = root.join(cgroup::own_group().unwrap_or_default());
@@ -28,8 +28,8 @@ fn memory_left_in(root: &Path, own: &Path) -> Option<u64> {
         // The value `max` means no limit, and does not parse as a number.
         let limit = number(group, "memory.max")?;
         let stat = kernel::text(group.join("memory.stat")).unwrap_or_default();
-        let words = stat.lines().filter_map(|line| line.split_once(' '));
-        let cache = words.filter(|(name, _)| ["inactive_file", "active_file", "slab_reclaimable"].contains(name));
+        let fields = stat.lines().filter_map(|line| line.split_once(' '));
+        let cache = fields.filter(|(name, _)| ["inactive_file", "active_file", "slab_reclaimable"].contains(name));
         let cache: u64 = cache.filter_map(|(_, bytes)| bytes.trim().parse::<u64>().ok()).sum();
         Some(limit.saturating_sub(number(group, "memory.current")?.saturating_sub(cache)))
     };
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_narrowest_limit_around_says_what_memory_is_left() {
+    fn tightest_ancestor_limit_determines_available_memory() {
         let root = tempfile::tempdir().unwrap();
         let (pod, own) = (root.path().join("pod"), root.path().join("pod/agent"));
         fs::create_dir_all(&own).unwrap();

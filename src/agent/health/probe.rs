@@ -24,7 +24,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::http::http_try;
+use super::http::probe_http;
 use crate::processes::command::CommandResult;
 use crate::processes::{Target, command, cut, duration_or, to_wire};
 
@@ -32,21 +32,21 @@ mod limits {
     use std::time::Duration;
 
     /// The default probe settings, which are the same as in Kubernetes.
-    pub(super) const PERIOD: Duration = Duration::from_secs(10);
-    pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
-    pub(super) const SUCCESSES: u32 = 1;
-    pub(super) const FAILURES: u32 = 3;
+    pub(super) const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
+    pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+    pub(super) const DEFAULT_SUCCESS_THRESHOLD: u32 = 1;
+    pub(super) const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
     /// The maximum delay between two attempts of a probe.
-    pub(super) const BETWEEN: Duration = Duration::from_millis(100);
+    pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
     /// The maximum number of attempts, which ends a probe that keeps flapping.
-    pub(super) const TRIES: u32 = 60;
+    pub(super) const MAX_ATTEMPTS: u32 = 60;
     /// The maximum length of a probe's detail text in the receipt, in bytes.
-    pub(super) const DETAIL: usize = 256;
+    pub(super) const MAX_DETAIL_BYTES: usize = 256;
 }
 
 /// The way in which a probe attempt failed, with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Fault {
+enum ProbeFailure {
     /// The probe found a problem.
     Failed(String),
     /// The probe timed out.
@@ -55,79 +55,79 @@ enum Fault {
     Unknown(String),
 }
 
-impl Fault {
+impl ProbeFailure {
     fn outcome(&self) -> Outcome {
         match self {
-            Fault::Failed(_) => Outcome::Failed,
-            Fault::Hung(_) => Outcome::TimedOut,
-            Fault::Unknown(_) => Outcome::Unknown,
+            ProbeFailure::Failed(_) => Outcome::Failed,
+            ProbeFailure::Hung(_) => Outcome::TimedOut,
+            ProbeFailure::Unknown(_) => Outcome::Unknown,
         }
     }
 
     fn into_message(self) -> String {
         match self {
-            Fault::Failed(words) | Fault::Hung(words) | Fault::Unknown(words) => words,
+            ProbeFailure::Failed(message) | ProbeFailure::Hung(message) | ProbeFailure::Unknown(message) => message,
         }
     }
 }
 
-impl From<String> for Fault {
-    fn from(words: String) -> Self {
-        Fault::Failed(words)
+impl From<String> for ProbeFailure {
+    fn from(message: String) -> Self {
+        ProbeFailure::Failed(message)
     }
 }
 
 /// Runs one probe, including its retries. If cancelled, returns promptly with a failed result.
 pub(super) async fn probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
-    let begun = Instant::now();
-    let (outcome, detail) = tries(probe, target, cancel).await;
-    let (passed, detail) = (outcome == Outcome::Passed, cut(&detail, limits::DETAIL).to_owned());
-    let took = Some(to_wire(begun.elapsed()));
+    let started = Instant::now();
+    let (outcome, detail) = run_attempts(probe, target, cancel).await;
+    let (passed, detail) = (outcome == Outcome::Passed, cut(&detail, limits::MAX_DETAIL_BYTES).to_owned());
+    let took = Some(to_wire(started.elapsed()));
     ProbeResult { name: probe.name.clone(), passed, took, detail, outcome: outcome.into() }
 }
 
 /// Returns the more conclusive of two failures. A definite failure outranks a timeout, which outranks an unknown
 /// result.
-fn surer(one: Outcome, other: Outcome) -> Outcome {
-    let sureness = |outcome: &Outcome| match outcome {
+fn more_conclusive(one: Outcome, other: Outcome) -> Outcome {
+    let rank = |outcome: &Outcome| match outcome {
         Outcome::Failed => 2,
         Outcome::TimedOut => 1,
         Outcome::Unknown | Outcome::Passed | Outcome::Skipped | Outcome::Unspecified => 0,
     };
-    std::cmp::max_by_key(one, other, sureness)
+    std::cmp::max_by_key(one, other, rank)
 }
 
-async fn tries(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (Outcome, String) {
+async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (Outcome, String) {
     let or = |count: u32, default| if count == 0 { default } else { count };
-    let wanted = or(probe.success_threshold, limits::SUCCESSES);
-    let allowed = or(probe.failure_threshold, limits::FAILURES);
-    let timeout = duration_or(probe.timeout.as_ref(), limits::TIMEOUT);
-    let between = duration_or(probe.period.as_ref(), limits::PERIOD).min(limits::BETWEEN);
+    let success_threshold = or(probe.success_threshold, limits::DEFAULT_SUCCESS_THRESHOLD);
+    let failure_threshold = or(probe.failure_threshold, limits::DEFAULT_FAILURE_THRESHOLD);
+    let timeout = duration_or(probe.timeout.as_ref(), limits::DEFAULT_TIMEOUT);
+    let retry_delay = duration_or(probe.period.as_ref(), limits::DEFAULT_PERIOD).min(limits::MAX_RETRY_DELAY);
     let mut wait = duration_or(probe.initial_delay.as_ref(), Duration::ZERO);
     let (mut successes, mut failures, mut last) = (0, 0, String::new());
     let mut outcome = Outcome::Unknown;
-    for _ in 0..limits::TRIES {
+    for _ in 0..limits::MAX_ATTEMPTS {
         tokio::select! {
-            () = tokio::time::sleep(wait) => wait = between,
+            () = tokio::time::sleep(wait) => wait = retry_delay,
             () = cancel.cancelled() => return (Outcome::Failed, "cancelled".to_owned()),
         }
         match attempt(probe, target, timeout, cancel).await {
-            Ok(words) => {
-                (successes, failures, last) = (successes + 1, 0, words);
-                if successes >= wanted {
+            Ok(message) => {
+                (successes, failures, last) = (successes + 1, 0, message);
+                if successes >= success_threshold {
                     return (Outcome::Passed, last);
                 }
             }
             Err(fault) => {
-                outcome = if failures == 0 { fault.outcome() } else { surer(outcome, fault.outcome()) };
+                outcome = if failures == 0 { fault.outcome() } else { more_conclusive(outcome, fault.outcome()) };
                 (successes, failures, last) = (0, failures + 1, fault.into_message());
-                if failures >= allowed {
+                if failures >= failure_threshold {
                     return (outcome, last);
                 }
             }
         }
     }
-    (Outcome::Failed, format!("neither passed nor failed in {} tries; last: {last}", limits::TRIES))
+    (Outcome::Failed, format!("neither passed nor failed in {} tries; last: {last}", limits::MAX_ATTEMPTS))
 }
 
 /// Makes one attempt of a probe. Both the success and the error describe what was observed.
@@ -136,15 +136,15 @@ async fn attempt(
     target: &Target,
     timeout: Duration,
     cancel: &CancellationToken,
-) -> Result<String, Fault> {
-    let hung = || Fault::Hung(format!("{} probe hung: no answer within {timeout:?}", kind(probe)));
+) -> Result<String, ProbeFailure> {
+    let hung = || ProbeFailure::Hung(format!("{} probe hung: no answer within {timeout:?}", kind(probe)));
     let tried = async {
         match &probe.action {
-            Some(Action::Exec(exec)) => exec_try(exec, target, timeout, cancel).await,
-            Some(Action::Tcp(tcp)) => Ok(tcp_try(tcp).await?),
-            Some(Action::Http(http)) => Ok(http_try(http).await?),
-            Some(Action::Grpc(grpc)) => Ok(grpc_try(grpc).await?),
-            None => Err(Fault::Failed("this agent does not know this kind of probe".to_owned())),
+            Some(Action::Exec(exec)) => probe_exec(exec, target, timeout, cancel).await,
+            Some(Action::Tcp(tcp)) => Ok(probe_tcp(tcp).await?),
+            Some(Action::Http(http)) => Ok(probe_http(http).await?),
+            Some(Action::Grpc(grpc)) => Ok(probe_grpc(grpc).await?),
+            None => Err(ProbeFailure::Failed("this agent does not know this kind of probe".to_owned())),
         }
     };
     if matches!(&probe.action, Some(Action::Exec(_))) {
@@ -154,7 +154,7 @@ async fn attempt(
     tokio::select! {
         result = tried => result,
         () = tokio::time::sleep(timeout) => Err(hung()),
-        () = cancel.cancelled() => Err(Fault::Failed("cancelled".to_owned())),
+        () = cancel.cancelled() => Err(ProbeFailure::Failed("cancelled".to_owned())),
     }
 }
 
@@ -184,50 +184,50 @@ pub(super) fn authority(host: &str, port: u32) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn tcp_try(tcp: &TcpProbe) -> Result<String, String> {
+async fn probe_tcp(tcp: &TcpProbe) -> Result<String, String> {
     connect(&tcp.host, tcp.port).await.map(|_| "connected".to_owned())
 }
 
-async fn grpc_try(grpc: &GrpcProbe) -> Result<String, String> {
+async fn probe_grpc(grpc: &GrpcProbe) -> Result<String, String> {
     let endpoint = format!("http://{}", authority(&grpc.host, grpc.port));
     let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| error.to_string())?;
     let channel = endpoint.connect().await.map_err(|error| format!("connect: {error}"))?;
     let request = HealthCheckRequest { service: grpc.service.clone() };
-    let answer = HealthClient::new(channel).check(request).await;
-    match answer.map(|answer| answer.into_inner().status()) {
+    let response = HealthClient::new(channel).check(request).await;
+    match response.map(|response| response.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok("SERVING".to_owned()),
         Ok(other) => Err(other.as_str_name().to_owned()),
         Err(status) => Err(format!("{:?}: {}", status.code(), status.message())),
     }
 }
 
-async fn exec_try(
+async fn probe_exec(
     exec: &ExecProbe,
     target: &Target,
     timeout: Duration,
     cancel: &CancellationToken,
-) -> Result<String, Fault> {
+) -> Result<String, ProbeFailure> {
     match command::run(&exec.command, &target.roots.variables(), target, timeout, cancel).await {
         Ok(ran) => verdict(ran, exec, timeout, cancel.is_cancelled()),
-        Err(error) if exec.plugin => Err(Fault::Unknown(format!("UNKNOWN: {error}"))),
-        Err(error) => Err(Fault::Failed(error.to_string())),
+        Err(error) if exec.plugin => Err(ProbeFailure::Unknown(format!("UNKNOWN: {error}"))),
+        Err(error) => Err(ProbeFailure::Failed(error.to_string())),
     }
 }
 
 /// Interprets the result of an exec probe. It fails, regardless of its exit status, if it left processes that could not
 /// be killed.
-fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, Fault> {
+fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, ProbeFailure> {
     let command = || exec.command.join(" ");
     if ran.left > 0 {
-        let words = format!("{} processes of {} could not be ended {}", ran.left, command(), ran.output);
-        return Err(Fault::Failed(words));
+        let message = format!("{} processes of {} could not be ended {}", ran.left, command(), ran.output);
+        return Err(ProbeFailure::Failed(message));
     }
     match ran.status {
         Some(status) if exec.plugin => plugin_verdict(status, &ran),
         Some(status) if status.success() => Ok(ran.output),
-        Some(status) => Err(Fault::Failed(format!("{status}: {}", ran.output))),
-        None if cancelled => Err(Fault::Failed("cancelled".to_owned())),
-        None => Err(Fault::Hung(format!("exec probe hung: {} killed after {timeout:?} {}", command(), ran.output))),
+        Some(status) => Err(ProbeFailure::Failed(format!("{status}: {}", ran.output))),
+        None if cancelled => Err(ProbeFailure::Failed("cancelled".to_owned())),
+        None => Err(ProbeFailure::Hung(format!("exec probe hung: {} killed after {timeout:?} {}", command(), ran.output))),
     }
 }
 
@@ -235,13 +235,13 @@ fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: b
 ///
 /// The message is the first line of standard output. For an unexpected exit status, it is the command's output, which
 /// may explain the problem.
-fn plugin_verdict(status: ExitStatus, ran: &CommandResult) -> Result<String, Fault> {
+fn plugin_verdict(status: ExitStatus, ran: &CommandResult) -> Result<String, ProbeFailure> {
     let message = ran.head.trim().lines().next().unwrap_or_default().trim();
     match status.code() {
         Some(0) => Ok(message.to_owned()),
-        Some(1) => Err(Fault::Failed(format!("NONOK: {message}"))),
-        Some(2) => Err(Fault::Unknown(format!("UNKNOWN: {message}"))),
-        Some(_) | None => Err(Fault::Unknown(format!("UNKNOWN: {status} has no meaning for a plugin: {}", ran.output))),
+        Some(1) => Err(ProbeFailure::Failed(format!("NONOK: {message}"))),
+        Some(2) => Err(ProbeFailure::Unknown(format!("UNKNOWN: {message}"))),
+        Some(_) | None => Err(ProbeFailure::Unknown(format!("UNKNOWN: {status} has no meaning for a plugin: {}", ran.output))),
     }
 }
 
@@ -257,38 +257,38 @@ mod tests {
         CommandResult { status, output, head, removed: 0, left }
     }
 
-    fn judged(plugin: bool, ran: CommandResult) -> Result<String, Fault> {
+    fn verdict_for(plugin: bool, ran: CommandResult) -> Result<String, ProbeFailure> {
         let exec = ExecProbe { command: vec!["probe".to_owned()], plugin };
         verdict(ran, &exec, Duration::from_secs(1), false)
     }
 
     #[test]
-    fn a_probe_that_leaves_what_cannot_be_ended_has_failed() {
+    fn probe_fails_if_it_leaves_unkillable_processes() {
         for plugin in [false, true] {
-            assert!(judged(plugin, ran(Some(0), 0)).is_ok());
-            let Err(Fault::Failed(words)) = judged(plugin, ran(Some(0), 2)) else { panic!("it did not fail") };
-            assert!(words.starts_with("2 processes of probe could not be ended"));
+            assert!(verdict_for(plugin, ran(Some(0), 0)).is_ok());
+            let Err(ProbeFailure::Failed(message)) = verdict_for(plugin, ran(Some(0), 2)) else { panic!("it did not fail") };
+            assert!(message.starts_with("2 processes of probe could not be ended"));
         }
     }
 
     #[test]
-    fn a_plugin_has_three_words_and_its_first_line() {
-        let exit = |code: i32| judged(true, ran(Some(code << 8), 0));
+    fn plugin_result_comes_from_exit_code_and_first_line() {
+        let exit = |code: i32| verdict_for(true, ran(Some(code << 8), 0));
         assert_eq!(exit(0), Ok("all is said".to_owned()));
-        assert_eq!(exit(1), Err(Fault::Failed("NONOK: all is said".to_owned())));
-        assert_eq!(exit(2), Err(Fault::Unknown("UNKNOWN: all is said".to_owned())));
+        assert_eq!(exit(1), Err(ProbeFailure::Failed("NONOK: all is said".to_owned())));
+        assert_eq!(exit(2), Err(ProbeFailure::Unknown("UNKNOWN: all is said".to_owned())));
         for unforeseen in [3 << 8, 126 << 8, 127 << 8, 255 << 8, 9] {
-            let Err(Fault::Unknown(words)) = judged(true, ran(Some(unforeseen), 0)) else { panic!("{unforeseen}") };
-            assert!(words.contains("has no meaning for a plugin") && words.contains("and the rest"), "{words}");
+            let Err(ProbeFailure::Unknown(message)) = verdict_for(true, ran(Some(unforeseen), 0)) else { panic!("{unforeseen}") };
+            assert!(message.contains("has no meaning for a plugin") && message.contains("and the rest"), "{message}");
         }
-        assert!(matches!(judged(true, ran(None, 0)), Err(Fault::Hung(_))), "killed by us, not by its own");
-        assert!(matches!(judged(false, ran(Some(2 << 8), 0)), Err(Fault::Failed(_))), "only a plugin has an UNKNOWN");
+        assert!(matches!(verdict_for(true, ran(None, 0)), Err(ProbeFailure::Hung(_))), "killed by us, not by its own");
+        assert!(matches!(verdict_for(false, ran(Some(2 << 8), 0)), Err(ProbeFailure::Failed(_))), "only a plugin has an UNKNOWN");
         let silent = CommandResult { head: String::new(), ..ran(Some(0), 0) };
-        assert_eq!(judged(true, silent), Ok(String::new()));
+        assert_eq!(verdict_for(true, silent), Ok(String::new()));
     }
 
     #[test]
-    fn the_surest_of_failures_in_a_row_counts() {
+    fn most_conclusive_failure_determines_the_outcome() {
         use Outcome::{Failed, TimedOut, Unknown};
         for (one, other, surest) in [
             (Unknown, Unknown, Unknown),
@@ -296,7 +296,7 @@ mod tests {
             (TimedOut, Failed, Failed),
             (Unknown, Failed, Failed),
         ] {
-            assert_eq!([surer(one, other), surer(other, one)], [surest; 2]);
+            assert_eq!([more_conclusive(one, other), more_conclusive(other, one)], [surest; 2]);
         }
     }
 }

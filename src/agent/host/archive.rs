@@ -30,9 +30,9 @@ use crate::os::record;
 pub(crate) const RECORD: &str = "job.json";
 const UNREAD: &str = "unread";
 /// The archive's size limit, as a multiple of the limit for one output stream.
-const STREAMS: u64 = 16;
+const SIZE_LIMIT_IN_STREAMS: u64 = 16;
 /// The maximum number of archived jobs, regardless of size. The agent reads every job's record after a restart.
-const JOBS: usize = 10_000;
+const MAX_JOBS: usize = 10_000;
 
 /// The fields of a job's record that determine when it is deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub(crate) struct Weight {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Kept {
+struct ArchivedJob {
     weight: Weight,
     unread: bool,
 }
@@ -65,24 +65,24 @@ pub(crate) enum DiskSpace {
 /// The archive of a host's ended jobs.
 #[derive(Debug)]
 pub(crate) struct Archive {
-    folder: PathBuf,
+    directory: PathBuf,
     bytes: u64,
-    age: Duration,
+    max_age: Duration,
     /// The archived jobs by epoch, loaded from disk on first use.
-    index: Mutex<Option<BTreeMap<u64, Kept>>>,
+    index: Mutex<Option<BTreeMap<u64, ArchivedJob>>>,
 }
 
 impl Archive {
     /// Creates the archive for a state directory. `stream_bytes` is the limit for one output stream, and `max_age` the
     /// retention time.
-    pub(super) fn new(state: &Path, stream_bytes: u64, age: Duration) -> Self {
-        let bytes = stream_bytes.saturating_mul(STREAMS);
-        Self { folder: state.join("jobs"), bytes, age, index: Mutex::default() }
+    pub(super) fn new(state: &Path, stream_bytes: u64, max_age: Duration) -> Self {
+        let bytes = stream_bytes.saturating_mul(SIZE_LIMIT_IN_STREAMS);
+        Self { directory: state.join("jobs"), bytes, max_age, index: Mutex::default() }
     }
 
     /// Returns the path of a job's directory, which may not exist.
     pub(crate) fn folder_of(&self, epoch: u64) -> PathBuf {
-        self.folder.join(epoch.to_string())
+        self.directory.join(epoch.to_string())
     }
 
     /// Adds a job to the archive. `fill` receives the job's directory and writes the record there. It must be safe to
@@ -93,41 +93,41 @@ impl Archive {
         unread: bool,
         fill: impl FnOnce(&Path) -> io::Result<Weight>,
     ) -> io::Result<()> {
-        let (mut index, folder) = (self.index(), self.folder_of(epoch));
-        let filled = make_folder(&folder).and_then(|()| {
+        let (mut index, directory) = (self.index(), self.folder_of(epoch));
+        let filled = make_folder(&directory).and_then(|()| {
             if unread {
-                record::private(&folder.join(UNREAD))?;
+                record::private(&directory.join(UNREAD))?;
             }
-            fill(&folder)
+            fill(&directory)
         });
         // After a failure, the default weight makes this the oldest job, so the next trim deletes it.
         let weight = *filled.as_ref().unwrap_or(&Weight::default());
-        index.insert(epoch, Kept { weight, unread });
+        index.insert(epoch, ArchivedJob { weight, unread });
         filled.map(drop)
     }
 
     /// Records that a client has read the output of a detached job.
     pub(crate) fn mark_read(&self, epoch: u64) {
-        if let Some(kept) = self.index().get_mut(&epoch).filter(|kept| kept.unread) {
-            kept.unread = fs::remove_file(self.folder_of(epoch).join(UNREAD)).is_err();
+        if let Some(job) = self.index().get_mut(&epoch).filter(|job| job.unread) {
+            job.unread = fs::remove_file(self.folder_of(epoch).join(UNREAD)).is_err();
         }
     }
 
     /// Returns the total bytes and inodes that archived jobs use.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        self.index().values().fold((0, 0), |sum, kept| (sum.0 + kept.weight.bytes, sum.1 + kept.weight.inodes))
+        self.index().values().fold((0, 0), |sum, job| (sum.0 + job.weight.bytes, sum.1 + job.weight.inodes))
     }
 
     /// Deletes jobs that exceed the retention limits, and keeps deleting while disk space is low.
     pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpace>) -> io::Result<()> {
-        let oldest = now().saturating_sub(self.age.as_secs());
+        let oldest = now().saturating_sub(self.max_age.as_secs());
         loop {
             let space = disk_space()?;
             let mut index = self.index();
-            let Some(epoch) = next_to_go(&index, oldest, (self.bytes, JOBS), space) else { return Ok(()) };
+            let Some(epoch) = next_to_delete(&index, oldest, (self.bytes, MAX_JOBS), space) else { return Ok(()) };
             let removed = index.remove(&epoch);
             drop(index);
-            if removed.is_some_and(|kept| kept.unread && kept.weight.ended > oldest) {
+            if removed.is_some_and(|job| job.unread && job.weight.ended > oldest) {
                 tracing::warn!(epoch, ?space, "deleting the unread output and results of a detached job to make room");
             }
             match fs::remove_dir_all(self.folder_of(epoch)) {
@@ -139,20 +139,20 @@ impl Archive {
         }
     }
 
-    fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, Kept>> {
-        let one = |entry: fs::DirEntry| {
+    fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, ArchivedJob>> {
+        let read_entry = |entry: fs::DirEntry| {
             let weight = record::read(&entry.path().join(RECORD)).ok().flatten().unwrap_or_default();
-            let kept = Kept { weight, unread: entry.path().join(UNREAD).exists() };
-            Some((entry.file_name().to_str()?.parse().ok()?, kept))
+            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD).exists() };
+            Some((entry.file_name().to_str()?.parse().ok()?, job))
         };
-        let load = || fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(one).collect();
+        let load = || fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read_entry).collect();
         MutexGuard::map(self.index.lock(), |index| index.get_or_insert_with(load))
     }
 }
 
 /// Creates a directory and its parents, accessible only to the agent's user.
-pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+pub(crate) fn make_folder(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 /// Returns the current time in seconds since the Unix epoch.
@@ -164,22 +164,22 @@ pub(crate) fn now() -> u64 {
 ///
 /// Jobs that ended at or before `oldest` come first. Others are deleted if the archive exceeds `bytes` or `jobs`, or if
 /// disk space is low.
-fn next_to_go(index: &BTreeMap<u64, Kept>, oldest: u64, (bytes, jobs): (u64, usize), space: DiskSpace) -> Option<u64> {
-    if let Some((epoch, _)) = index.iter().find(|(_, kept)| kept.weight.ended <= oldest) {
+fn next_to_delete(index: &BTreeMap<u64, ArchivedJob>, oldest: u64, (bytes, jobs): (u64, usize), space: DiskSpace) -> Option<u64> {
+    if let Some((epoch, _)) = index.iter().find(|(_, job)| job.weight.ended <= oldest) {
         return Some(*epoch);
     }
-    let too_large = index.values().map(|kept| kept.weight.bytes).sum::<u64>() > bytes;
+    let too_large = index.values().map(|job| job.weight.bytes).sum::<u64>() > bytes;
     let too_many = index.len() > jobs;
     if !too_large && !too_many && space == DiskSpace::Enough {
         return None;
     }
-    let failed = || index.values().filter(|kept| !kept.unread && kept.weight.failed);
-    let failed_first = (too_large && failed().map(|kept| kept.weight.bytes).sum::<u64>() > bytes / 2)
+    let failed = || index.values().filter(|job| !job.unread && job.weight.failed);
+    let failed_first = (too_large && failed().map(|job| job.weight.bytes).sum::<u64>() > bytes / 2)
         || (too_many && failed().count() > jobs / 2);
     let may_delete_unread = too_large || too_many || space == DiskSpace::Critical;
-    let candidates = index.iter().filter(|(_, kept)| !kept.unread || may_delete_unread);
-    let rank = |kept: &Kept| (kept.unread, !kept.unread && kept.weight.failed != failed_first, kept.weight.ended);
-    candidates.min_by_key(|(_, kept)| rank(kept)).map(|(epoch, _)| *epoch)
+    let candidates = index.iter().filter(|(_, job)| !job.unread || may_delete_unread);
+    let rank = |job: &ArchivedJob| (job.unread, !job.unread && job.weight.failed != failed_first, job.weight.ended);
+    candidates.min_by_key(|(_, job)| rank(job)).map(|(epoch, _)| *epoch)
 }
 
 #[cfg(test)]
@@ -188,13 +188,13 @@ mod tests {
 
     /// Trims an archive and returns the remaining jobs. Each character is a ten-byte job, oldest first: `u` is unread,
     /// and an uppercase letter is a failed job.
-    fn left(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
-        let kept = |(ended, letter): (u64, char)| {
+    fn remaining_after_trim(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
+        let job = |(ended, letter): (u64, char)| {
             let weight = Weight { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
-            (ended, Kept { weight, unread: letter == 'u' })
+            (ended, ArchivedJob { weight, unread: letter == 'u' })
         };
-        let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(kept).collect();
-        while let Some(epoch) = next_to_go(&index, oldest, bounds, space) {
+        let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(job).collect();
+        while let Some(epoch) = next_to_delete(&index, oldest, bounds, space) {
             index.remove(&epoch);
         }
         (1..).zip(jobs.chars()).filter(|(epoch, _)| index.contains_key(epoch)).map(|(_, letter)| letter).collect()
@@ -212,16 +212,16 @@ mod tests {
     }
 
     #[test]
-    fn failed_jobs_outlast_successful_ones_in_half_of_the_room_and_unread_ones_go_last() {
+    fn deletes_successful_jobs_before_failed_ones_and_unread_ones_last() {
         for bounds in [(40, 99), (999, 4)] {
-            assert_eq!(left("abcd", 0, bounds, DiskSpace::Enough), "abcd");
-            assert_eq!(left("AabBcd", 0, bounds, DiskSpace::Enough), "ABcd");
-            assert_eq!(left("ABCDEab", 0, bounds, DiskSpace::Enough), "DEab");
-            assert_eq!(left("uuAbcde", 0, bounds, DiskSpace::Enough), "uuAe");
-            assert_eq!(left("uuuuuAbcde", 0, bounds, DiskSpace::Enough), "uuuu");
-            assert_eq!(left("uAau", 0, bounds, DiskSpace::Low), "uu");
-            assert_eq!(left("uAau", 0, bounds, DiskSpace::Critical), "");
-            assert_eq!(left("uAau", 2, bounds, DiskSpace::Enough), "au");
+            assert_eq!(remaining_after_trim("abcd", 0, bounds, DiskSpace::Enough), "abcd");
+            assert_eq!(remaining_after_trim("AabBcd", 0, bounds, DiskSpace::Enough), "ABcd");
+            assert_eq!(remaining_after_trim("ABCDEab", 0, bounds, DiskSpace::Enough), "DEab");
+            assert_eq!(remaining_after_trim("uuAbcde", 0, bounds, DiskSpace::Enough), "uuAe");
+            assert_eq!(remaining_after_trim("uuuuuAbcde", 0, bounds, DiskSpace::Enough), "uuuu");
+            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpace::Low), "uu");
+            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpace::Critical), "");
+            assert_eq!(remaining_after_trim("uAau", 2, bounds, DiskSpace::Enough), "au");
         }
     }
 }

@@ -38,7 +38,7 @@ pub const NAMES: &[&str] = &[
 ];
 
 /// The paths at which to look for `ipcrm`. The agent's `PATH` is not used.
-const IPC_REMOVERS: [&str; 3] = ["/usr/bin/ipcrm", "/bin/ipcrm", "/usr/local/bin/ipcrm"];
+const IPCRM_PATHS: [&str; 3] = ["/usr/bin/ipcrm", "/bin/ipcrm", "/usr/local/bin/ipcrm"];
 
 /// Options for opening a host: the capabilities to disable, the user ID range and the defaults for jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl Capabilities {
     pub fn detect(switches: &Switches, base: Option<&Path>, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> Self {
         let root = switches.allows("root") && rustix::process::geteuid().is_root();
         let (own_uid, namespaces) =
-            containment(root && switches.allows("own-uid"), switches.allows("namespaces"), contain);
+            strongest_containment(root && switches.allows("own-uid"), switches.allows("namespaces"), contain);
         let cgroup = switches.allows("cgroup").then(|| cgroup::usable_base(base)).flatten();
         let kill = cgroup.as_deref().is_some_and(cgroup::has_kill);
         Self {
@@ -135,12 +135,12 @@ impl Capabilities {
 
     /// Returns the sorted names of the supported capabilities.
     pub fn present(&self) -> Vec<String> {
-        self.listed(true)
+        self.names_where(true)
     }
 
     /// Returns the sorted names of the missing capabilities.
     pub fn missing(&self) -> Vec<String> {
-        self.listed(false)
+        self.names_where(false)
     }
 
     /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
@@ -152,7 +152,7 @@ impl Capabilities {
         shortfalls.collect()
     }
 
-    fn listed(&self, wanted: bool) -> Vec<String> {
+    fn names_where(&self, wanted: bool) -> Vec<String> {
         let all = [
             ("cgroup", self.cgroup.is_some()),
             ("cgroup-kill", self.cgroup_kill),
@@ -192,9 +192,9 @@ fn substitute(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the strongest containment that works, as `(own_uid, namespaces)`.
-fn containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> (bool, bool) {
+fn strongest_containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> (bool, bool) {
     // Prefer a dedicated user alone to namespaces alone, in which the job would run as root.
-    let ways = [(own_uid, namespaces), (own_uid, false), (false, namespaces)];
+    let modes = [(own_uid, namespaces), (own_uid, false), (false, namespaces)];
     let works = |(own_uid, namespaces): &(bool, bool)| match contain(*own_uid, *namespaces) {
         Ok(()) => true,
         Err(error) => {
@@ -207,14 +207,14 @@ fn containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> 
             false
         }
     };
-    let mut ways: Vec<(bool, bool)> = ways.into_iter().filter(|way| *way != (false, false)).collect();
-    ways.dedup();
-    ways.into_iter().find(works).unwrap_or_default()
+    let mut modes: Vec<(bool, bool)> = modes.into_iter().filter(|mode| *mode != (false, false)).collect();
+    modes.dedup();
+    modes.into_iter().find(works).unwrap_or_default()
 }
 
 /// Returns the path of `ipcrm`, or `None` if it is not installed.
 pub(crate) fn ipc_remover() -> Option<PathBuf> {
-    IPC_REMOVERS.iter().map(PathBuf::from).find(|path| path.is_file())
+    IPCRM_PATHS.iter().map(PathBuf::from).find(|path| path.is_file())
 }
 
 fn has_openat2() -> bool {
@@ -233,13 +233,13 @@ fn has_pidfd() -> bool {
 mod tests {
     use super::*;
 
-    fn possible(_own_uid: bool, _namespaces: bool) -> io::Result<()> {
+    fn always_works(_own_uid: bool, _namespaces: bool) -> io::Result<()> {
         Ok(())
     }
 
     #[test]
-    fn present_and_missing_make_up_all_names() {
-        let found = Capabilities::detect(&Switches::default(), None, &possible);
+    fn every_capability_is_either_present_or_missing() {
+        let found = Capabilities::detect(&Switches::default(), None, &always_works);
         let mut all = found.present();
         all.extend(found.missing());
         all.sort();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_take_facilities_away() {
+    fn switches_disable_capabilities() {
         let switches = Switches::without(NAMES.iter().copied()).unwrap();
         let found = Capabilities::detect(&switches, None, &|_, _| panic!("nothing is to be tried"));
         assert_eq!(found.missing(), NAMES);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_strongest_containment_that_works_is_taken() {
+    fn picks_the_strongest_containment_that_works() {
         let refused = || Err(io::Error::other("not here"));
         // Each case lists whether these work: both mechanisms, the user alone, and namespaces alone.
         let cases = [
@@ -274,9 +274,9 @@ mod tests {
                 };
                 if works { Ok(()) } else { refused() }
             };
-            assert_eq!(containment(true, true, &tried), expected);
+            assert_eq!(strongest_containment(true, true, &tried), expected);
         }
-        assert_eq!(containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }), (false, true));
-        assert_eq!(containment(true, false, &|_, ns| if ns { refused() } else { Ok(()) }), (true, false));
+        assert_eq!(strongest_containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }), (false, true));
+        assert_eq!(strongest_containment(true, false, &|_, ns| if ns { refused() } else { Ok(()) }), (true, false));
     }
 }

@@ -30,24 +30,24 @@ impl Host {
         }
         let now = open(&self.state)?;
         let place =
-            |folder: &OwnedFd| Ok::<_, io::Error>((open::identity(folder.as_fd())?, open::mount_of(folder.as_fd())?));
+            |directory: &OwnedFd| Ok::<_, io::Error>((open::identity(directory.as_fd())?, open::mount_of(directory.as_fd())?));
         if place(&now)? == place(&self.anchor)? {
             return Ok(());
         }
-        let words =
+        let message =
             format!("{} is hidden by a mount, or was replaced while the agent was running", self.state.display());
-        Err(io::Error::other(words))
+        Err(io::Error::other(message))
     }
 
     /// Records the current mounts on a directory as the operator's, unless its mounts have already been recorded.
-    pub(super) fn give(&self, folder: &Path) -> io::Result<()> {
-        let point = mounts::shown(folder);
+    pub(super) fn record_operator_mounts(&self, directory: &Path) -> io::Result<()> {
+        let point = mounts::shown(directory);
         let mut given = locked(&self.given);
         if given.contains_key(&point) {
             return Ok(());
         }
-        let here = mounts::read()?.iter().filter(|mount| mount.point == folder).count();
-        given.insert(point, u32::try_from(here).unwrap_or(u32::MAX));
+        let count = mounts::read()?.iter().filter(|mount| mount.point == directory).count();
+        given.insert(point, u32::try_from(count).unwrap_or(u32::MAX));
         record::write(&self.state.join("mounted.json"), &*given)
     }
 }
@@ -55,10 +55,10 @@ impl Host {
 impl Roots {
     /// Returns the mounts over the worker's directories that are not the operator's, newest first.
     pub(crate) fn covers(&self) -> io::Result<Vec<Mount>> {
-        let folder = self.folder();
+        let directory = self.folder();
         let workers = self.host.state.join("workers");
         let hides =
-            |point: &Path| point == workers || point == folder || PARTS.iter().any(|part| point == folder.join(part));
+            |point: &Path| point == workers || point == directory || PARTS.iter().any(|part| point == directory.join(part));
         let mut found = mounts::read()?;
         found.retain(|mount| hides(&mount.point));
         found.reverse();
@@ -67,16 +67,16 @@ impl Roots {
 
     /// Returns `true` if the worker's directories exist, are accessible and are not covered by a mount.
     pub(crate) fn are_open(&self) -> bool {
-        let folder = self.folder();
-        mounts::is_open_folder(&folder) && PARTS.iter().all(|part| mounts::is_open_folder(&folder.join(part)))
+        let directory = self.folder();
+        mounts::is_open_folder(&directory) && PARTS.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
     }
 
     /// Restores the owner's permissions on the worker's directories where possible. Otherwise an unprivileged agent
     /// could not even list the leases.
-    fn reach(&self) {
+    fn restore_permissions(&self) {
         let parts = PARTS.iter().map(|part| self.folder().join(part));
-        for folder in std::iter::once(self.folder()).chain(parts) {
-            if let Ok(handle) = open(&folder)
+        for directory in std::iter::once(self.folder()).chain(parts) {
+            if let Ok(handle) = open(&directory)
                 && let Ok(status) = rustix::fs::fstat(&handle)
                 && status.st_mode & 0o700 != 0o700
             {
@@ -93,7 +93,7 @@ impl Roots {
             return Ok(());
         }
         // A job that runs as the agent's user may have removed their permissions.
-        self.reach();
+        self.restore_permissions();
         let missing = |part: &&&str| !self.folder().join(part).is_dir();
         if PARTS.iter().any(|part| missing(&part)) && self.covers()?.is_empty() {
             for part in PARTS {
@@ -104,9 +104,9 @@ impl Roots {
     }
 }
 
-pub(super) fn open(folder: &Path) -> io::Result<OwnedFd> {
+pub(super) fn open(directory: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(folder, flags, Mode::empty())?)
+    Ok(rustix::fs::open(directory, flags, Mode::empty())?)
 }
 
 /// Locks a mutex and ignores poisoning. No code that holds these locks can leave the data in an inconsistent state.

@@ -24,10 +24,10 @@ use crate::sandbox;
 use crate::sandbox::{Launcher, trial};
 
 /// The number of bytes written to test whether the disk has enough space for a containment test.
-const ROOM: usize = 64 << 10;
+const MIN_FREE_BYTES: usize = 64 << 10;
 /// The minimum number of free inodes for a containment test. It is above zero because a test that ran out of inodes has
 /// just freed some.
-const FILES: u64 = 256;
+const MIN_FREE_INODES: u64 = 256;
 
 /// The result of detecting the host's capabilities.
 #[derive(Debug)]
@@ -38,25 +38,25 @@ pub(super) struct Detection {
     /// Whether a temporary error prevented the agent from determining the user IDs.
     users_unknown: bool,
     /// The temporary error that made the result inconclusive, if any.
-    obstacle: Option<io::Error>,
+    temporary_error: Option<io::Error>,
 }
 
 impl Detection {
     /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
     /// if any.
-    pub(super) fn look(
+    pub(super) fn detect_host(
         state: &Path,
         instance: &str,
         base: Option<&Path>,
         switches: &Switches,
         launcher: &Launcher,
     ) -> io::Result<Self> {
-        let mut obstacle = None;
+        let mut temporary_error = None;
         let users = match UserIds::where_possible(state, instance, switches) {
             Ok(users) => users,
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 tracing::warn!(%error, "cannot find user ids for jobs; retrying before the next job");
-                obstacle = Some(io::Error::new(error.kind(), format!("cannot find user ids for jobs: {error}")));
+                temporary_error = Some(io::Error::new(error.kind(), format!("cannot find user ids for jobs: {error}")));
                 None
             }
             Err(error) if switches.uids_from().is_some() => return Err(error),
@@ -65,8 +65,8 @@ impl Detection {
                 None
             }
         };
-        let users_unknown = obstacle.is_some();
-        let obstacle = RefCell::new(obstacle);
+        let users_unknown = temporary_error.is_some();
+        let temporary_error = RefCell::new(temporary_error);
         let contain = |own_uid: bool, namespaces: bool| {
             let uid = match (own_uid, &users) {
                 (true, None) if users_unknown => return Ok(()),
@@ -81,7 +81,7 @@ impl Detection {
                 sandbox::enterable(&state.join("workers"))?;
             }
             let Err(error) = trial::try_out(launcher, state, uid, namespaces) else { return Ok(()) };
-            let passing = match () {
+            let error_to_retry = match () {
                 () if is_full(state) => {
                     io::Error::new(io::ErrorKind::StorageFull, format!("no space left in {}", state.display()))
                 }
@@ -89,15 +89,15 @@ impl Detection {
                 () => return Err(error),
             };
             tracing::warn!(
-                error = %passing,
+                error = %error_to_retry,
                 "cannot detect which containment this host supports; retrying before the next job"
             );
-            *obstacle.borrow_mut() = Some(passing);
+            *temporary_error.borrow_mut() = Some(error_to_retry);
             Ok(())
         };
         let capabilities = Capabilities::detect(switches, base, &contain);
         let users = users.filter(|_| capabilities.own_uid);
-        Ok(Self { capabilities, users, users_unknown, obstacle: obstacle.into_inner() })
+        Ok(Self { capabilities, users, users_unknown, temporary_error: temporary_error.into_inner() })
     }
 }
 
@@ -126,18 +126,18 @@ impl Host {
     /// Repeats the capability detection if it was inconclusive. Call this before starting a job. Returns an error if it
     /// is still inconclusive.
     pub(crate) fn settle(&self) -> io::Result<()> {
-        if self.detection().obstacle.is_none() {
+        if self.detection().temporary_error.is_none() {
             return Ok(());
         }
         // Run one detection at a time, because the containment test uses a fixed directory.
-        let _one = super::covers::locked(&self.known);
-        if self.detection().obstacle.is_none() {
+        let _guard = super::covers::locked(&self.known);
+        if self.detection().temporary_error.is_none() {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
-        let mut detection = Detection::look(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
-        if let Some(obstacle) = detection.obstacle.take() {
-            return Err(obstacle);
+        let mut detection = Detection::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
+        if let Some(temporary_error) = detection.temporary_error.take() {
+            return Err(temporary_error);
         }
         // Keep the cgroup directory that was chosen at startup.
         detection.capabilities.cgroup.clone_from(&self.detection.capabilities.cgroup);
@@ -153,11 +153,11 @@ impl LeasePaths {
     ///
     /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
     /// attempt to start the job and no leftovers of the old user remain.
-    pub(crate) fn renewed(&self, first: bool, folders: &[PathBuf]) -> io::Result<Self> {
+    pub(crate) fn renewed(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
         let (host, worker) = (&self.roots.host, &self.roots.worker);
         if let Some(users) = host.users()
             && let Some(held) = users.held(worker).filter(|_| first)
-            && !self.is_anything_left(held, folders)?
+            && !self.may_have_leftovers(held, directories)?
         {
             users.renew(worker)?;
         }
@@ -165,7 +165,7 @@ impl LeasePaths {
     }
 
     /// Returns `true` if earlier leases may have left something that belongs to `uid`.
-    fn is_anything_left(&self, uid: u32, folders: &[PathBuf]) -> io::Result<bool> {
+    fn may_have_leftovers(&self, uid: u32, directories: &[PathBuf]) -> io::Result<bool> {
         let (roots, own) = (&self.roots, self.epoch.to_string());
         for part in [roots.leases(), roots.temporaries(), roots.aside()] {
             for entry in fs::read_dir(part)? {
@@ -175,8 +175,8 @@ impl LeasePaths {
             }
         }
         // A pool may keep the contents of its extra directories between jobs.
-        for folder in folders {
-            for entry in fs::read_dir(folder).into_iter().flatten() {
+        for directory in directories {
+            for entry in fs::read_dir(directory).into_iter().flatten() {
                 if entry?.metadata()?.uid() == uid {
                     return Ok(true);
                 }
@@ -187,13 +187,13 @@ impl LeasePaths {
 }
 
 /// Returns `true` if the directory's file system is out of space or almost out of inodes.
-fn is_full(folder: &Path) -> bool {
+fn is_full(directory: &Path) -> bool {
     // Some file systems do not count inodes and report zero for both numbers.
-    if rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < FILES) {
+    if rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES) {
         return true;
     }
-    let file = folder.join("room");
-    let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; ROOM]));
+    let file = directory.join("room");
+    let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; MIN_FREE_BYTES]));
     let _ = fs::remove_file(&file);
     written.is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
@@ -212,7 +212,7 @@ mod tests {
     use crate::supervisor::JobSpec;
 
     #[tokio::test]
-    async fn what_was_in_the_way_at_the_start_makes_no_job_root() {
+    async fn temporary_error_at_startup_does_not_run_jobs_as_root() {
         let bench = Bench::in_open_folder(&[]);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let worker = bench.roots.worker();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_that_fails_for_a_moment_weakens_no_job() {
+    fn temporary_test_failure_does_not_weaken_containment() {
         // Simulate the two ways in which a test fails for lack of memory: a temporary exit code, and a kill by the
         // kernel.
         for end in ["exit 75", "kill -9 $$"] {
@@ -255,18 +255,18 @@ mod tests {
     }
 
     /// Fills a disk, either with one large file or with empty files until it runs out of inodes.
-    fn fill(folder: &Path, with_files: bool) {
-        fs::create_dir(folder).unwrap();
+    fn fill(directory: &Path, with_files: bool) {
+        fs::create_dir(directory).unwrap();
         let full = if with_files {
-            (0..).map(|number| File::create(folder.join(number.to_string()))).find_map(Result::err).unwrap()
+            (0..).map(|number| File::create(directory.join(number.to_string()))).find_map(Result::err).unwrap()
         } else {
-            std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(folder.join("large")).unwrap()).unwrap_err()
+            std::io::copy(&mut std::io::repeat(b'x'), &mut File::create(directory.join("large")).unwrap()).unwrap_err()
         };
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
     }
 
     #[tokio::test]
-    async fn a_disk_that_is_full_at_the_start_weakens_no_job() {
+    async fn full_disk_at_startup_does_not_weaken_containment() {
         for with_files in [false, true] {
             let place = tempfile::tempdir().unwrap();
             let flags = MountFlags::empty();
@@ -290,7 +290,7 @@ mod tests {
             let lease = again.lease(7);
             crate::worker::start_job(&lease, &spec).await.unwrap();
             assert_eq!(ended(&lease).await.code, 0);
-            assert!(again.host().later_detection.get().is_some_and(|detection| detection.obstacle.is_none()));
+            assert!(again.host().later_detection.get().is_some_and(|detection| detection.temporary_error.is_none()));
             assert_eq!(again.host().capabilities(), &strongest);
             drop((again, lease, bench));
             rustix::mount::unmount(place.path(), UnmountFlags::DETACH).unwrap();

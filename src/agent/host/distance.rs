@@ -32,23 +32,23 @@ mod limits {
 
     /// The number of recent heartbeats to keep. The best one is used, so that a pause of this process or a busy replica
     /// is not mistaken for latency.
-    pub(super) const BEATS: usize = 8;
+    pub(super) const MAX_SAMPLES: usize = 8;
     /// The maximum age of a usable heartbeat, which is six heartbeats at the longest interval. Clocks drift by less
     /// than 30 ms in this time.
-    pub(super) const AGE: Duration = Duration::from_secs(60);
+    pub(super) const MAX_SAMPLE_AGE: Duration = Duration::from_secs(60);
 }
 
 /// Estimates of the round-trip time and clock skew to the replicas, based on recent heartbeats.
 #[derive(Debug, Default)]
 pub struct Distance {
-    beats: Mutex<VecDeque<Beat>>,
-    beating: AtomicBool,
-    heard: Notify,
+    samples: Mutex<VecDeque<HeartbeatSample>>,
+    is_sending: AtomicBool,
+    response_received: Notify,
 }
 
 /// The timing of one heartbeat and its response.
 #[derive(Debug, Clone, Copy)]
-struct Beat {
+struct HeartbeatSample {
     term: u64,
     sent: Instant,
     answered: Instant,
@@ -67,38 +67,38 @@ struct Skew {
 impl Distance {
     /// Records that the agent has started to send heartbeats.
     pub fn begin(&self) {
-        self.beating.store(true, Ordering::Relaxed);
+        self.is_sending.store(true, Ordering::Relaxed);
     }
 
     /// Records the response, received just now, to a heartbeat that was sent at `sent`.
-    pub fn answered(&self, answer: &HeartbeatResponse, sent: Instant) {
-        let beat = Beat {
-            term: answer.header.as_ref().map_or(0, |header| header.term),
+    pub fn answered(&self, response: &HeartbeatResponse, sent: Instant) {
+        let beat = HeartbeatSample {
+            term: response.header.as_ref().map_or(0, |header| header.term),
             sent,
             answered: Instant::now(),
-            held: answer.held.and_then(|held| Duration::try_from(held).ok()).unwrap_or_default(),
-            leader_wall_ms: Some(answer.leader_wall_ms).filter(|wall| *wall > 0),
+            held: response.held.and_then(|held| Duration::try_from(held).ok()).unwrap_or_default(),
+            leader_wall_ms: Some(response.leader_wall_ms).filter(|wall| *wall > 0),
         };
-        self.note(beat);
-        self.heard.notify_waiters();
+        self.add_sample(beat);
+        self.response_received.notify_waiters();
     }
 
-    fn note(&self, beat: Beat) {
-        let mut beats = self.beats.lock();
-        beats.retain(|earlier| earlier.term == beat.term);
-        beats.push_back(beat);
-        while beats.len() > limits::BEATS {
-            beats.pop_front();
+    fn add_sample(&self, beat: HeartbeatSample) {
+        let mut samples = self.samples.lock();
+        samples.retain(|earlier| earlier.term == beat.term);
+        samples.push_back(beat);
+        while samples.len() > limits::MAX_SAMPLES {
+            samples.pop_front();
         }
     }
 
     /// Waits up to `timeout` for the first heartbeat response. Returns immediately if one has arrived or no heartbeats
     /// are being sent.
-    pub async fn first(&self, patience: Duration) {
-        let heard = self.heard.notified();
-        if self.beating.load(Ordering::Relaxed) && self.beats.lock().is_empty() {
+    pub async fn first(&self, timeout: Duration) {
+        let response_received = self.response_received.notified();
+        if self.is_sending.load(Ordering::Relaxed) && self.samples.lock().is_empty() {
             // On timeout, the round-trip time and skew are simply omitted from the measurements.
-            let _ = tokio::time::timeout(patience, heard).await;
+            let _ = tokio::time::timeout(timeout, response_received).await;
         }
     }
 
@@ -109,20 +109,20 @@ impl Distance {
     }
 
     fn measured_at(&self, measures: Measures, now: Instant, wall_ms: u64) -> Measures {
-        let beats = self.beats.lock();
-        let fresh = beats.iter().filter(|beat| now.duration_since(beat.answered) <= limits::AGE);
+        let samples = self.samples.lock();
+        let fresh = samples.iter().filter(|beat| now.duration_since(beat.answered) <= limits::MAX_SAMPLE_AGE);
         let skew = fresh.clone().filter_map(|beat| beat.skew(now, wall_ms)).min_by_key(|skew| skew.most - skew.least);
         let round_trip = fresh.map(|beat| beat.round_trip()).min();
         Measures {
             clock_skew_ms: skew.map(|skew| skew.least),
             clock_skew_uncertainty_ms: skew.map(|skew| skew.most - skew.least),
-            round_trip_ms: round_trip.map(|way| u64::try_from(way.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
+            round_trip_ms: round_trip.map(|latency| u64::try_from(latency.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
             ..measures
         }
     }
 }
 
-impl Beat {
+impl HeartbeatSample {
     fn round_trip(&self) -> Duration {
         self.answered.duration_since(self.sent).saturating_sub(self.held)
     }
@@ -150,10 +150,10 @@ mod tests {
         begin + Duration::from_millis(millis)
     }
 
-    fn beat(begin: Instant, term: u64, sent: u64, took: u64, held: u64, leader_wall_ms: u64) -> Beat {
+    fn beat(begin: Instant, term: u64, sent: u64, took: u64, held: u64, leader_wall_ms: u64) -> HeartbeatSample {
         let leader_wall_ms = Some(leader_wall_ms);
         let held = Duration::from_millis(held);
-        Beat { term, sent: at(begin, sent), answered: at(begin, sent + took), held, leader_wall_ms }
+        HeartbeatSample { term, sent: at(begin, sent), answered: at(begin, sent + took), held, leader_wall_ms }
     }
 
     fn measured(distance: &Distance, now: Instant, wall_ms: u64) -> (Option<u64>, Option<u64>, Option<u64>) {
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn the_least_distance_is_never_more_than_the_real_one() {
+    fn skew_bounds_contain_the_real_skew() {
         let begin = Instant::now();
         // This host's clock reads the monotonic time plus 1,000,000. The leader's clock is `ahead` of it.
         for ahead in [-90_000_i64, -130, -3, 0, 2, 70, 5_000, 3_600_000] {
             for (took, read_after) in [(0, 0), (1, 0), (100, 0), (100, 50), (100, 100), (1_500, 700)] {
                 let leader = u64::try_from(1_000_000 + 500 + read_after + ahead).unwrap();
                 let distance = Distance::default();
-                distance.note(beat(begin, 1, 500, took, 0, leader));
+                distance.add_sample(beat(begin, 1, 500, took, 0, leader));
                 let now = 500 + took + 4_000;
                 let (least, width, _) = measured(&distance, at(begin, now), 1_000_000 + now);
                 let (least, most) = (least.unwrap(), least.unwrap() + width.unwrap());
@@ -181,40 +181,40 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_of_the_hosts_clock_shows_at_once() {
+    fn host_clock_jump_is_detected_immediately() {
         let (begin, distance) = (Instant::now(), Distance::default());
-        distance.note(beat(begin, 1, 0, 2, 0, 1_000_001));
+        distance.add_sample(beat(begin, 1, 0, 2, 0, 1_000_001));
         assert_eq!(measured(&distance, at(begin, 1_000), 1_001_000).0, Some(0));
         let (least, width, _) = measured(&distance, at(begin, 1_000), 1_001_000 + 30_000);
         assert!((29_990..=30_000).contains(&least.unwrap()) && width.unwrap() <= 6, "{least:?} {width:?}");
     }
 
     #[test]
-    fn the_round_trip_is_the_shortest_of_the_last_without_what_the_replica_took() {
+    fn round_trip_is_the_recent_minimum_excluding_holding_time() {
         let (begin, distance) = (Instant::now(), Distance::default());
         assert_eq!(measured(&distance, begin, 0), (None, None, None));
-        distance.note(beat(begin, 1, 0, 130, 100, 1));
-        distance.note(beat(begin, 1, 1_000, 20, 0, 1));
-        distance.note(beat(begin, 1, 2_000, 95, 90, 1));
+        distance.add_sample(beat(begin, 1, 0, 130, 100, 1));
+        distance.add_sample(beat(begin, 1, 1_000, 20, 0, 1));
+        distance.add_sample(beat(begin, 1, 2_000, 95, 90, 1));
         assert_eq!(measured(&distance, at(begin, 3_000), 3_000).2, Some(5));
         for number in 0..8 {
-            distance.note(beat(begin, 1, 3_000 + number, 40, 0, 1));
+            distance.add_sample(beat(begin, 1, 3_000 + number, 40, 0, 1));
         }
         assert_eq!(measured(&distance, at(begin, 4_000), 4_000).2, Some(40), "the last eight count");
         assert_eq!(measured(&distance, at(begin, 90_000), 90_000), (None, None, None), "of a minute ago");
     }
 
     #[test]
-    fn another_leaders_clock_is_another_clock() {
+    fn samples_from_an_earlier_leader_are_discarded() {
         let (begin, distance) = (Instant::now(), Distance::default());
-        distance.note(beat(begin, 1, 0, 1, 0, 77_000_000));
-        distance.note(beat(begin, 2, 100, 300, 0, 1_000_200));
+        distance.add_sample(beat(begin, 1, 0, 1, 0, 77_000_000));
+        distance.add_sample(beat(begin, 2, 100, 300, 0, 1_000_200));
         let (least, _, _) = measured(&distance, at(begin, 1_000), 1_001_000);
         assert_eq!(least, Some(0));
     }
 
     #[tokio::test]
-    async fn only_the_first_heartbeat_is_waited_for() {
+    async fn waits_only_for_the_first_heartbeat() {
         let distance = std::sync::Arc::new(Distance::default());
         let begun = Instant::now();
         distance.first(Duration::from_secs(60)).await;

@@ -114,7 +114,7 @@ impl Host {
         let fresh = || Record { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
         let mut record = before.clone().unwrap_or_else(fresh);
         let preferred = record.groups.as_deref().and_then(Path::parent);
-        let detection = Detection::look(&state, &record.instance, preferred, switches, &launcher)?;
+        let detection = Detection::detect_host(&state, &record.instance, preferred, switches, &launcher)?;
         if let Some(base) = &detection.capabilities.cgroup {
             let groups = base.join(format!("remuda-{}", record.instance));
             fs::create_dir_all(&groups)?;
@@ -150,7 +150,7 @@ impl Host {
             memory_groups,
             distance: Arc::default(),
         };
-        host.give(&host.state.join("workers"))?;
+        host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))
     }
 
@@ -168,7 +168,7 @@ impl Host {
     pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
         let roots = self.roots_of(worker.into())?;
         if locked(&self.known).insert(Arc::clone(&roots.worker)) {
-            self.give(&roots.folder())?;
+            self.record_operator_mounts(&roots.folder())?;
         }
         roots.make()?;
         Ok(roots)

@@ -48,7 +48,7 @@ async fn each_streamed_report_is_answered_also_where_a_replica_knows_no_streams(
     for without in [false, true] {
         let registry = Registry::new();
         let replica = registry.replica().await;
-        replica.faults.knows_no_streams.store(without, Ordering::SeqCst);
+        replica.faults.lacks_report_streams.store(without, Ordering::SeqCst);
         registry.change(|memory| memory.session = Some((1, 7)));
         let link = Link::new(std::slice::from_ref(&replica.endpoint)).unwrap();
         let report = |session, run| v1::ReportCleaningRequest {

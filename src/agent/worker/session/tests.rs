@@ -51,7 +51,7 @@ async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.cleaner.hold(true);
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     // The watch lags, so that only the answer can end the reporting.
     rig.lag(true);
     rig.cleaner.hold(false);
@@ -72,10 +72,10 @@ async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), old)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
     rig.registry.end_session();
     // The replacing run starts only when the replaced one is joined.
-    eventually("replaced", || rig.cleaner.at_work() == [(W1.to_owned(), old + 1)]).await;
+    eventually("replaced", || rig.cleaner.in_progress() == [(W1.to_owned(), old + 1)]).await;
     rig.cleaner.hold(false);
     rig.registry.until("accepted", |memory| memory.accepted == [old + 1]).await;
     agent.stop().await;
@@ -154,10 +154,10 @@ async fn runs_beyond_the_places_wait_and_heartbeats_say_so() {
             })
         })
         .await;
-    assert_eq!(rig.cleaner.at_work().len(), 1);
+    assert_eq!(rig.cleaner.in_progress().len(), 1);
     rig.cleaner.hold(false);
     rig.registry.until("all three", |memory| memory.accepted.len() == 3).await;
-    assert_eq!(rig.cleaner.most_at_once(), 1);
+    assert_eq!(rig.cleaner.peak_concurrency(), 1);
     agent.stop().await;
 }
 
@@ -168,15 +168,15 @@ async fn an_idle_check_does_not_wait_behind_returns() {
     let agent = rig.start(&["w-1", "w-2", "w-3"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.registry.assign(W1);
-    eventually("w-1 to have the place", || rig.cleaner.at_work().len() == 1).await;
+    eventually("w-1 to have the place", || rig.cleaner.in_progress().len() == 1).await;
     let returned = rig.registry.assign(W2);
     let checked = rig.registry.assign_for(W3, "IDLE_CHECK");
-    eventually("another to have one", || rig.cleaner.at_work().len() == 2).await;
-    let at_work: Vec<u64> = rig.cleaner.at_work().into_iter().map(|(_, run)| run).collect();
-    assert!(at_work.contains(&checked) && !at_work.contains(&returned), "{at_work:?}");
+    eventually("another to have one", || rig.cleaner.in_progress().len() == 2).await;
+    let in_progress: Vec<u64> = rig.cleaner.in_progress().into_iter().map(|(_, run)| run).collect();
+    assert!(in_progress.contains(&checked) && !in_progress.contains(&returned), "{in_progress:?}");
     rig.cleaner.hold(false);
     rig.registry.until("all three", |memory| memory.accepted.len() == 3).await;
-    assert_eq!(rig.cleaner.most_at_once(), 2);
+    assert_eq!(rig.cleaner.peak_concurrency(), 2);
     agent.stop().await;
 }
 
@@ -237,9 +237,9 @@ async fn a_stopping_agent_joins_its_runs_and_the_next_one_takes_a_higher_incarna
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     agent.stop().await;
-    assert_eq!(rig.cleaner.at_work(), [], "cancelled and joined");
+    assert_eq!(rig.cleaner.in_progress(), [], "cancelled and joined");
     rig.cleaner.hold(false);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the replaced run", |memory| memory.accepted == [run + 1]).await;
@@ -255,7 +255,7 @@ async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), old)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
     // The run ends while nothing is answered; the session ends before its report arrives.
     rig.replicas[0].faults.silent.store(true, Ordering::SeqCst);
     rig.cleaner.hold(false);
@@ -273,7 +273,7 @@ async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     rig.registry.change(|memory| memory.retire(W1));
-    let acknowledged = |memory: &crate::fake::Memory| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged = |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     agent.stop().await;
     // The next process remembers, and goes on acknowledging.
@@ -292,7 +292,7 @@ async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_a
         memory.retire(W1);
     });
     let agent = rig.start(&["w-1"], 1);
-    let acknowledged = |memory: &crate::fake::Memory| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
+    let acknowledged = |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     assert_eq!(rig.registry.memory.lock().opens.len(), 1);
     agent.stop().await;
@@ -320,7 +320,7 @@ async fn a_run_does_not_wait_for_the_room_that_it_makes() {
     std::io::copy(&mut std::io::repeat(b'x'), &mut std::fs::File::create(&full).unwrap()).unwrap_err();
     rig.cleaner.hold(true);
     let run = rig.registry.assign(W1);
-    eventually("started", || rig.cleaner.at_work() == [(W1.to_owned(), run)]).await;
+    eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     rig.cleaner.hold(false);
     eventually("ended", || rig.cleaner.finished() == [(W1.to_owned(), run)]).await;
     assert!(rig.registry.memory.lock().reports.is_empty(), "a lease could follow before the run is on record");
