@@ -48,7 +48,7 @@ fn lives(pid: u32) -> bool {
 async fn a_second_agent_on_the_same_folder_is_refused() {
     let rig = Rig::new(1).await;
     let config = rig.config(&["w-1"]);
-    let first = rig.whole(&config).await;
+    let first = rig.start_host_agent(&config).await;
     let refused = run(config, CancellationToken::new()).await.unwrap_err();
     assert!(refused.to_string().contains("in use by another agent process"), "{refused}");
     assert_eq!(rig.registry.memory.lock().opens.len(), 1, "it did not come as far as opening a session");
@@ -58,11 +58,11 @@ async fn a_second_agent_on_the_same_folder_is_refused() {
 #[tokio::test]
 async fn a_stop_leaves_jobs_running_and_drain_ends_them() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let pid = job(&rig, &agent).await;
     agent.stop().await;
     assert!(lives(pid), "an agent that is replaced leaves the job alone");
-    let drained = rig.whole(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
+    let drained = rig.start_host_agent(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
     drained.stop().await;
     assert!(!lives(pid), "also a job that an earlier process started");
 }
@@ -85,7 +85,7 @@ async fn jobs_are_ended_once_none_is_being_started() {
 #[tokio::test]
 async fn an_orphaned_agent_ends_its_jobs_and_stops() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let pid = job(&rig, &agent).await;
     let mut client = agent.executions().await;
     agent.orphaned.cancel();
@@ -99,7 +99,7 @@ async fn an_orphaned_agent_ends_its_jobs_and_stops() {
 async fn a_host_that_leaves_says_so_before_its_next_heartbeat_is_due() {
     let rig = Rig::new(1).await;
     rig.registry.change(|memory| memory.heartbeats_are_rare = true);
-    let agent = rig.whole(&AgentConfig { on_stop: OnStop::Finish, ..rig.config(&["w-1"]) }).await;
+    let agent = rig.start_host_agent(&AgentConfig { on_stop: OnStop::Finish, ..rig.config(&["w-1"]) }).await;
     agent.stop().await;
     let memory = rig.registry.memory.lock();
     assert!(memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]), "{:#?}", memory.heartbeats);
@@ -108,7 +108,7 @@ async fn a_host_that_leaves_says_so_before_its_next_heartbeat_is_due() {
 #[tokio::test]
 async fn an_idle_connection_does_not_hold_up_the_end() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let address = agent.endpoint.strip_prefix("http://").unwrap().to_owned();
     let _idle = tokio::net::TcpStream::connect(address).await.unwrap();
     tokio::time::timeout(Duration::from_secs(5), agent.stop()).await.expect("in time");
@@ -118,7 +118,7 @@ async fn an_idle_connection_does_not_hold_up_the_end() {
 #[tokio::test]
 async fn cancelled_calls_end_no_others() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let port = agent.endpoint.strip_prefix("http://").unwrap();
     assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
     agent.stop().await;
@@ -127,7 +127,7 @@ async fn cancelled_calls_end_no_others() {
 #[tokio::test]
 async fn health_is_served_and_follows_the_session() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let endpoint = tonic::transport::Endpoint::from_shared(agent.endpoint.clone()).unwrap();
     let mut health = HealthClient::new(endpoint.connect().await.unwrap());
     let mut stream = health

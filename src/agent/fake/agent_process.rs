@@ -40,7 +40,7 @@ fn helper() {
         let gone = orphaned.clone();
         remuda_daemon::parent::at_end(move || gone.cancel());
         let agent = Agent::start(&config, launcher()).await.unwrap();
-        agent.live(&never, &orphaned, false).await.unwrap();
+        agent.run_until_shutdown(&never, &orphaned, false).await.unwrap();
     });
 }
 

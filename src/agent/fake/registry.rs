@@ -378,10 +378,10 @@ impl AgentService for Service {
             while let Ok(Some(message)) = reports.message().await {
                 let mut answers = Vec::new();
                 for v1::TaggedReport { tag, report } in message.reports {
-                    use v1::report_answer::RpcResult;
+                    use v1::report_answer::Answer;
                     let answer = match service.report_cleaning(Request::new(report.expect("a report"))).await {
-                        Ok(answer) => RpcResult::ReportCleaning(answer.into_inner()),
-                        Err(status) => RpcResult::Failure(v1::CallFailure {
+                        Ok(answer) => Answer::ReportCleaning(answer.into_inner()),
+                        Err(status) => Answer::Failure(v1::CallFailure {
                             code: status.code() as i32,
                             message: status.message().to_owned(),
                             details: status.details().to_vec(),

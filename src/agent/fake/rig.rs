@@ -161,7 +161,7 @@ impl Rig {
         let (endpoint, drain) = (agent.sessions.host.execution_endpoint.clone(), config.drain);
         let (until, orphaned_token) = (shutdown.clone(), orphaned.clone());
         let opens = self.registry.memory.lock().opens.len();
-        let task = tokio::spawn(async move { agent.live(&until, &orphaned_token, drain).await });
+        let task = tokio::spawn(async move { agent.run_until_shutdown(&until, &orphaned_token, drain).await });
         self.registry.until("a session", |memory| memory.opens.len() > opens).await;
         HostAgent { endpoint, shutdown, orphaned, task }
     }

@@ -143,7 +143,7 @@ impl Cleaner for HostCleaner {
             {
                 tracing::warn!(worker, %error, "cannot make the next job's root ahead");
             }
-            caches.ask(&roots, plan.cache_bytes);
+            caches.request_trim(&roots, plan.cache_bytes);
             deletes.notify_one();
             receipt.inspect_err(|why| tracing::info!(worker, run, ?why, "cleaning run ended without a receipt")).ok()
         })
@@ -151,7 +151,7 @@ impl Cleaner for HostCleaner {
 
     fn retired(&self, worker: &str) {
         if let Ok(roots) = self.host.roots(worker) {
-            self.caches.ask(&roots, 0);
+            self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_ahead(&roots) {
                 tracing::warn!(worker, %error, "cannot end the root that was made ahead");
             }

@@ -62,7 +62,7 @@ async fn attached(client: &mut Client, request: AttachExecutionRequest) -> (Stri
 /// An agent with one worker under a lease.
 async fn leased() -> (Rig, HostAgent, Client, u64) {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let epoch = rig.registry.lease(W1, SECRET);
     let client = agent.executions().await;
     (rig, agent, client, epoch)
@@ -123,7 +123,7 @@ async fn a_job_that_had_to_wait_is_not_started_once_the_agent_stops() {
 async fn so_much_output_is_kept_as_the_settings_say() {
     let rig = Rig::new(1).await;
     let keep = 64 << 10;
-    let agent = rig.whole(&AgentConfig { job_output_bytes: keep, ..rig.config(&["w-1"]) }).await;
+    let agent = rig.start_host_agent(&AgentConfig { job_output_bytes: keep, ..rig.config(&["w-1"]) }).await;
     let epoch = rig.registry.lease(W1, SECRET);
     let mut client = agent.executions().await;
     client.execute(shell(epoch, "head -c 1000000 /dev/zero; echo end")).await.unwrap();
@@ -144,7 +144,7 @@ async fn so_much_output_is_kept_as_the_settings_say() {
 #[tokio::test]
 async fn a_job_waits_for_a_slow_reader_that_then_has_everything() {
     let rig = Rig::new(1).await;
-    let agent = rig.whole(&AgentConfig { job_output_bytes: 64 << 10, ..rig.config(&["w-1"]) }).await;
+    let agent = rig.start_host_agent(&AgentConfig { job_output_bytes: 64 << 10, ..rig.config(&["w-1"]) }).await;
     let epoch = rig.registry.lease(W1, SECRET);
     let mut client = agent.executions().await;
     client.execute(shell(epoch, "echo begin >&2; head -c 8000000 /dev/zero; echo end >&2")).await.unwrap();
@@ -413,7 +413,7 @@ async fn a_job_outlives_the_agent_and_the_next_one_serves_it() {
     let ended = stream.message().await;
     assert!(ended.is_err(), "the attachment ends without an exit status: {ended:?}");
 
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     {
         let memory = rig.registry.memory.lock();
         let worker = &memory.opens.last().unwrap().workers[0];
@@ -437,7 +437,7 @@ async fn a_job_whose_folder_is_gone_is_told_as_lost_and_not_started_again() {
     // At once: the supervisor outlives the job for a moment, and may still write there.
     std::fs::rename(rig.home.path().join("state/workers"), rig.home.path().join("gone")).unwrap();
 
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let job = rig.registry.memory.lock().opens.last().unwrap().workers[0].job();
     assert_eq!(job, v1::session_worker::Job::Lost);
     let mut client = agent.executions().await;

@@ -83,7 +83,7 @@ async fn an_input_goes_on_at_the_next_agent() {
     let (calls, taken) = writing.await.unwrap();
     assert!(taken == BEHIND && calls > BEHIND / PIECE, "the call that waits is answered, and does not hold up the end");
 
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
     // What was sent and not confirmed is sent again.
     let writing = tokio::spawn(write_on(client.clone(), epoch, taken - PIECE));

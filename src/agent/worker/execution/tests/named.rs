@@ -102,7 +102,7 @@ async fn a_command_outlives_the_agent_and_is_attached_to_again() {
     let text = "echo one; while [ ! -e go ]; do sleep 0.01; done; echo two";
     client.execute(script(epoch, "long", text)).await.unwrap();
     agent.stop().await;
-    let agent = rig.whole(&rig.config(&["w-1"])).await;
+    let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
     assert!(client.execute(script(epoch, "long", text)).await.unwrap().into_inner().attached);
     run(&mut client, epoch, "go", "touch go").await;
