@@ -1,6 +1,7 @@
-//! The agent on a worker's host: it runs jobs, stops them, cleans up after them, checks the host, and reports.
+//! The Remuda agent, which runs on each worker host. It runs and stops jobs, cleans up after them, checks the host's
+//! health and reports to the registry.
 //!
-//! Its folders are layers: docs/architecture.md has the picture.
+//! The modules form layers, which docs/architecture.md shows in a diagram.
 
 pub mod cleanup;
 pub mod config;

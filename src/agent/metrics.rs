@@ -1,9 +1,7 @@
-//! The agent's metrics, and the small HTTP server that shows them.
+//! The agent's metrics, and the small HTTP server that exposes them.
 //!
-//! Labels are words of this program or of a pool's configuration; ids of workers and jobs never are, so that the number
-//! of series stays bounded.
-//!
-//! Never here: gRPC.
+//! Label values are fixed strings or come from a pool's configuration. They never contain worker or job IDs, so the
+//! number of series stays bounded.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -41,7 +39,7 @@ struct ProbeType {
     r#type: &'static str,
 }
 
-/// Everything the agent counts.
+/// All metrics of an agent.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Mutex<Registry>,
@@ -56,13 +54,13 @@ pub struct Metrics {
     log_lines_lost: Counter,
 }
 
-/// A millisecond to half a minute, doubling.
+/// Creates a duration histogram whose buckets double from one millisecond to about half a minute.
 fn seconds() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 16))
 }
 
 impl Metrics {
-    /// Metrics at zero.
+    /// Creates and registers all metrics.
     pub fn new() -> Arc<Metrics> {
         let metrics = Metrics {
             registry: Mutex::new(Registry::with_prefix("remuda_agent")),
@@ -97,42 +95,42 @@ impl Metrics {
         Arc::new(metrics)
     }
 
-    /// What an agent can show, for the reference: each metric with a series, whose labels are empty.
+    /// Renders every metric with one empty-labelled series, for generating the reference documentation.
     pub fn catalogue() -> String {
         let metrics = Metrics::new();
-        // Families without a series are left out of the text.
+        // The encoder omits families that have no series.
         metrics.runs.get_or_create_owned(&Result::default());
         metrics.steps.get_or_create_owned(&Step::default());
         metrics.probe_failures.get_or_create_owned(&ProbeType::default());
         metrics.text()
     }
 
-    /// A session was opened.
+    /// Records that a session was opened.
     pub fn session_opened(&self) {
         self.sessions.inc();
     }
 
-    /// A heartbeat was answered.
+    /// Records that a heartbeat response was received.
     pub fn heartbeat_answered(&self) {
         *self.heartbeat_at.lock() = Some(Instant::now());
     }
 
-    /// How long ago a heartbeat was answered; none before the first.
+    /// Returns the time since the last heartbeat response, or `None` if there has been none.
     pub fn heartbeat_age(&self) -> Option<Duration> {
         self.heartbeat_at.lock().map(|at| at.elapsed())
     }
 
-    /// A job was started.
+    /// Records that a job was started.
     pub fn job_started(&self) {
         self.jobs.inc();
     }
 
-    /// A run has begun.
+    /// Records that a cleaning run has started.
     pub fn run_began(&self) {
         self.running.inc();
     }
 
-    /// A run has ended, with its receipt or without one.
+    /// Records that a cleaning run has ended. `receipt` is `None` if it was cancelled.
     pub fn run_ended(&self, plan: &v1::CleaningPlan, receipt: Option<&v1::CleaningReceipt>) {
         self.running.dec();
         let result = match receipt {
@@ -153,7 +151,7 @@ impl Metrics {
         }
     }
 
-    /// All of it in the text form of OpenMetrics.
+    /// Renders all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
         self.heartbeat_age.set(self.heartbeat_age().map_or(0.0, |age| age.as_secs_f64()));
         let (mut text, registry) = (String::new(), self.registry.lock());
@@ -199,7 +197,8 @@ fn probe_word(probe: &v1::Probe) -> &'static str {
     }
 }
 
-/// Listens for `/metrics`, `/livez` and `/readyz`. `ready` says whether a session is live.
+/// Serves `/metrics`, `/livez` and `/readyz` in the background, and returns the bound address. `ready` reports whether
+/// the agent has a live session.
 pub async fn serve(
     address: SocketAddr,
     door: Door,
@@ -215,14 +214,14 @@ pub async fn serve(
                 accepted = listener.accept() => accepted,
                 () = stop.cancelled() => return,
             };
-            // Out of descriptors, most likely: wait for some to be given back.
+            // The process has probably run out of descriptors. Wait for some to be closed.
             let Ok((stream, _)) = accepted else {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
             let (door, metrics, ready, stop) = (door.clone(), Arc::clone(&metrics), ready.clone(), stop.clone());
             let serving = async move {
-                // The log says why one is refused.
+                // The acceptor logs why it rejected the connection.
                 let Ok(connection) = door.take(stream).await else { return };
                 let service = service_fn(move |request: Request<Incoming>| {
                     std::future::ready(Ok::<_, Infallible>(answer(&request, &metrics, &ready)))
@@ -230,7 +229,7 @@ pub async fn serve(
                 let serving = hyper::server::conn::http1::Builder::new()
                     .timer(hyper_util::rt::TokioTimer::new())
                     .serve_connection(TokioIo::new(connection), service);
-                // A client that breaks off is its own affair.
+                // Ignore errors, which only mean that the client disconnected.
                 let _ = serving.await;
             };
             tokio::spawn(async move {

@@ -1,26 +1,25 @@
-//! Which numbers may become users of jobs, and in which order they are tried.
+//! Determines which user ID ranges can be used for jobs, and the order in which they are tried.
 //!
-//! Old archive formats have 21 bits for an owner: `tar --format=ustar`, Automake's `dist` and Maven's assemblies fail for
-//! ids above 2,097,151. Below that others have their parts:
+//! Low IDs are preferred, because old archive formats have only 21 bits for the owner: `tar --format=ustar`, Automake's
+//! `dist` and Maven's assemblies fail for IDs above 2,097,151. Other software uses parts of the low range:
 //!
 //! ```text
 //!       1 .. 65,535      the host's own users and services
 //!  65,536 .. 99,999      unused                                                        tried first
-//! 100,000 ..             containers of ordinary users: useradd gives 65,536 to each, from here upwards
-//! 786,432 .. 999,423     the same, of the eleventh user on                             tried second
-//! 1,000,000 ..           containers of LXD and Incus
-//! 1,879,048,192 .. 2^31  unused                                                        where nothing else is free
+//! 100,000 ..             rootless containers: useradd assigns 65,536 IDs per user, from here upwards
+//! 786,432 .. 999,423     rootless containers of the eleventh and later users           tried second
+//! 1,000,000 ..           LXD and Incus containers
+//! 1,879,048,192 .. 2^31  unused                                                        tried last
 //! ```
 //!
-//! A Kubernetes node gives its pods 65,536 numbers each, from 65,536 upwards, and writes that only beside each pod. There it is the
-//! last zone that is tried first, also by an agent that has numbers elsewhere.
+//! A Kubernetes node assigns 65,536 IDs to each pod, from 65,536 upwards, and records them only in the pod's directory.
+//! On such a node the last zone is tried first, even if the agent already has a range elsewhere.
 //!
-//! In a user namespace only some numbers exist, in most containers those below 65,536.
+//! In a user namespace only the mapped IDs exist. In most containers, these are the IDs below 65,536.
 //!
-//! Invariants
-//! * No range is drawn that the process cannot use in full.
+//! # Invariants
 //!
-//! Never here: who has which range.
+//! * A range is chosen only if this process can use all of its IDs.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,40 +28,41 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// Numbers of an agent's own choice: four times as many as it may have workers.
+/// The size of a range that the agent picks itself. It is about four times the maximum number of workers.
 const DRAWN: u32 = 1 << 12;
-/// Numbers from `uids_from` on.
+/// The size of a range that starts at the `uids_from` setting.
 const CONFIGURED: u32 = 1 << 16;
-/// What an archive's header takes for an owner.
+/// The first user ID that does not fit in the header of a ustar archive.
 const PACKABLE: u64 = 1 << 21;
-/// Where ranges are drawn, in this order.
+/// The zones from which ranges are picked, in order of preference.
 const ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
-/// The same where no number from 65,536 on exists: the end of what useradd gives to people.
+/// The zone to use if IDs above 65,535 are not mapped. It lies near the top of the range that useradd assigns to
+/// regular users.
 const SMALL: Range<u32> = 45_056..57_344;
 
-/// Where a kubelet keeps its pods, each with its numbers in a file.
+/// The kubelet's directory of pods. Each pod's ID mappings are in a file in its subdirectory.
 const PODS: &str = "/var/lib/kubelet/pods";
-/// A kubelet with a user of this name gives its pods only what /etc/subuid gives him.
+/// The prefix of the `kubelet` user's line in /etc/subuid. If that line exists, pods get their IDs only from its range.
 const KUBELET: &str = "kubelet:";
-/// What the pods of a node have sooner or later: more than any node has pods.
+/// The IDs that a Kubernetes node may eventually assign to pods. The range covers more pods than any node runs.
 const FOR_PODS: Range<u64> = 65_536..ZONES[2].start as u64;
 
-/// Numbers that follow each other.
+/// A contiguous range of user IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdRange {
     pub(super) first: u32,
-    /// A record of an older release has none, and means as many as `uids_from` gives.
+    /// The number of IDs. Records from older releases omit it, which means the size of a `uids_from` range.
     #[serde(default = "configured")]
     pub(super) count: u32,
 }
 
-/// How many numbers there are from `uids_from` on.
+/// Returns the size of a range that starts at the `uids_from` setting.
 pub(super) fn configured() -> u32 {
     CONFIGURED
 }
 
 impl IdRange {
-    /// That of the setting `uids_from`.
+    /// Returns the range for a `uids_from` setting of `first`.
     pub(super) fn from(first: u32) -> Self {
         Self { first, count: CONFIGURED }
     }
@@ -75,24 +75,24 @@ impl IdRange {
         self.range().contains(&u64::from(number))
     }
 
-    /// Whether usual archives can hold its users' files.
+    /// Returns `true` if all IDs in the range fit in the header of a ustar archive.
     pub(super) fn is_packable(self) -> bool {
         self.range().end <= PACKABLE
     }
 }
 
-/// What of the numbers is there, and what the host has given out.
+/// The user IDs that exist on this host, and those that are already assigned.
 #[derive(Debug, Clone, Default)]
 pub(super) struct IdSpace {
-    /// Sorted, without gaps between two of them.
+    /// The IDs that are mapped in this user namespace, sorted and with adjacent ranges merged.
     pub(super) mapped: Vec<Range<u64>>,
     pub(super) taken: Vec<Range<u64>>,
-    /// What will be given out; better left alone.
+    /// The IDs that other software is expected to assign later. They are avoided if possible.
     pub(super) promised: Vec<Range<u64>>,
 }
 
 impl IdSpace {
-    /// As this host is now.
+    /// Reads the current ID mappings and assignments of this host.
     pub(super) fn look() -> io::Result<Self> {
         let [users, groups] = ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|t| mapped(&t)));
         let (mut taken, mut promised) = (taken()?, Vec::new());
@@ -103,18 +103,21 @@ impl IdSpace {
         Ok(Self { mapped: shared(&users?, &groups?), taken, promised })
     }
 
-    /// Whether these numbers exist and none was given out.
+    /// Returns `true` if all IDs in the range exist and none is assigned.
     pub(super) fn is_free(&self, range: &Range<u64>) -> bool {
         let exists = self.mapped.iter().any(|mapped| mapped.start <= range.start && range.end <= mapped.end);
         exists && range.start > 0 && self.taken.iter().all(|taken| disjoint(taken, range))
     }
 
-    /// Whether nobody is going to give out these numbers.
+    /// Returns `true` if no other software is expected to assign IDs in the range.
     pub(super) fn stays_free(&self, range: &Range<u64>) -> bool {
         self.promised.iter().all(|promised| disjoint(promised, range))
     }
 
-    /// Ranges to try. Each part begins where the instance says: agents that cannot see each other's claims rarely meet.
+    /// Returns the candidate ranges in order of preference.
+    ///
+    /// The starting point within each zone is derived from `instance`, so agents that cannot see each other's claims
+    /// rarely collide.
     pub(super) fn drawn(&self, instance: &str) -> impl Iterator<Item = IdRange> {
         let hash = hash(instance);
         let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ZONES[0].start + DRAWN));
@@ -127,7 +130,7 @@ impl IdSpace {
     }
 }
 
-/// A number that follows from a text.
+/// Returns a stable 32-bit hash of the text.
 pub(super) fn hash(text: &str) -> u32 {
     let hash = blake3::hash(text.as_bytes());
     u32::from_le_bytes(hash.as_bytes()[..4].try_into().expect("four bytes"))
@@ -144,7 +147,7 @@ fn read(path: impl AsRef<Path>) -> io::Result<String> {
     }
 }
 
-/// The numbers of a map, `inside outside count` a line; all of them where a kernel has no maps.
+/// Parses a `uid_map` or `gid_map`, whose lines are `inside outside count`. An empty map means that all IDs exist.
 fn mapped(map: &str) -> Vec<Range<u64>> {
     let line = |line: &str| {
         let mut fields = line.split_whitespace().map(|field| field.parse::<u64>().ok());
@@ -166,14 +169,14 @@ fn mapped(map: &str) -> Vec<Range<u64>> {
     found
 }
 
-/// What both have.
+/// Returns the intersection of two lists of ranges.
 fn shared(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
     let both = |one: &Range<u64>, other: &Range<u64>| one.start.max(other.start)..one.end.min(other.end);
     let pairs = ones.iter().flat_map(|one| others.iter().map(move |other| both(one, other)));
     pairs.filter(|range| !range.is_empty()).collect()
 }
 
-/// Numbers that the host has given out.
+/// Returns the IDs that are assigned in /etc/passwd, /etc/group, /etc/subuid and /etc/subgid.
 fn taken() -> io::Result<Vec<Range<u64>>> {
     let files: [(&str, &[usize], Option<usize>); 4] = [
         ("/etc/passwd", &[2, 3], None),
@@ -188,7 +191,7 @@ fn taken() -> io::Result<Vec<Range<u64>>> {
     Ok(found)
 }
 
-/// The numbers of each pod that has some of its own; none where the host is no node of Kubernetes.
+/// Returns the IDs assigned to pods, or `None` if the host is not a Kubernetes node.
 fn taken_by_pods(pods: &Path) -> io::Result<Option<Vec<Range<u64>>>> {
     let pods = match fs::read_dir(pods) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -203,7 +206,7 @@ fn taken_by_pods(pods: &Path) -> io::Result<Option<Vec<Range<u64>>>> {
     Ok(Some(found))
 }
 
-/// What a kubelet writes beside a pod.
+/// The contents of the `userns` file that the kubelet writes for a pod.
 #[derive(Deserialize)]
 struct PodIds {
     #[serde(rename = "uidMappings")]
@@ -220,7 +223,8 @@ struct HostIds {
     count: u64,
 }
 
-/// The numbers in these fields of a table's lines, each with as many that follow as the field `count` says.
+/// Parses ID ranges from a colon-separated file. `fields` are the columns with a first ID, and `count` is the column
+/// with the range's length, if any.
 fn numbers(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Range<u64>> {
     let line = |line: &str| {
         let parts: Vec<&str> = line.split(':').collect();
@@ -234,12 +238,12 @@ fn numbers(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Range<u64>
 
 #[cfg(test)]
 impl IdSpace {
-    /// All numbers but these.
+    /// Returns an ID space in which every ID exists and only `taken` is assigned.
     pub(super) fn without(taken: &[Range<u64>]) -> Self {
         Self { mapped: mapped(""), taken: taken.to_vec(), promised: Vec::new() }
     }
 
-    /// The same on a node of Kubernetes.
+    /// Returns an ID space like [`Self::without`], on a Kubernetes node.
     pub(super) fn of_node(taken: &[Range<u64>]) -> Self {
         Self { promised: vec![FOR_PODS], ..Self::without(taken) }
     }
@@ -259,7 +263,7 @@ mod tests {
 
     #[test]
     fn usual_archives_can_hold_files_of_jobs() {
-        // With the containers of the first user, of eleven users, and of LXD.
+        // The cases have no subordinate IDs, those of one user, those of eleven users, and those of LXD.
         let eleven: String = (0..11).map(|user| format!("u{user}:{}:65536\n", 100_000 + user * 65_536)).collect();
         for subuid in ["", "joe:100000:65536\n", &eleven, "root:1000000:1000000000\n"] {
             for instance in ["one", "two", "three"] {
@@ -273,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_user_namespace_has_numbers_for_jobs() {
-        // Pods with `hostUsers: false`; rootless podman, whose map has two lines.
+        // The maps of a pod with `hostUsers: false` and of rootless Podman.
         for map in ["0 2147483648 65536\n", "0 1000 1\n1 100000 65536\n"] {
             let span = first_free(&host(map, ""), "one");
             assert!(SMALL.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");

@@ -1,27 +1,27 @@
-//! What the agent owns on its host: a folder and a group per worker and lease, whose names follow from both.
+//! The agent's resources on its host: a directory and a cgroup for each worker and lease, with predictable names.
 //!
-//! Whatever a lease leaves behind is found again by name after any restart: its folder, its TMPDIR, its cgroup, and its
-//! mark, an environment variable that every process of the lease inherits. The mark begins with an id drawn once per state
-//! folder, since several agents may share a host and call their workers alike.
+//! After a restart, the agent can find everything that a lease left behind by name: its directory, its `TMPDIR`, its
+//! cgroup and its mark. The mark is an environment variable that every process of the lease inherits. It starts with a
+//! random ID that is generated once per state directory, because several agents on one host may use the same worker
+//! names.
 //!
 //! ```text
-//! <state>/host.json                          the id, and the folder that the cgroups are in
-//! <state>/users.json                         the users of the workers' jobs (see `user_ids`)
-//! <state>/l/, <state>/t/                     short ways to the folders of jobs (see `short_paths`)
-//! <state>/templates/                         what fresh roots are made from (see `roots`)
+//! <state>/host.json                          the agent's instance ID and the directory of its cgroups
+//! <state>/users.json                         the user IDs of the workers' jobs (see `user_ids`)
+//! <state>/l/, <state>/t/                     short paths to the directories of jobs (see `short_paths`)
+//! <state>/templates/                         the templates for fresh roots (see `roots`)
 //! <state>/jobs/                              commands and output of ended jobs (see `archive`)
-//! <state>/mounted.json                       mounts at the workers' folders that were there before their first job
-//! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<what is being removed>
+//! <state>/mounted.json                       mounts on the workers' directories that existed before their first job
+//! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<being removed>
 //!                                              executions/<id>/{...records}
-//!                               kept/        what must outlive cleaning; everything else here belongs to a lease
+//!                               kept/        state that must survive cleaning; everything else here belongs to a lease
 //! ```
 //!
-//! Invariants
-//! * Paths are canonical: mounts, marks and open files are compared with them.
-//! * Two workers never share a folder, nor two leases.
-//! * Nothing is made in a folder that a job mounted over a worker's.
+//! # Invariants
 //!
-//! Never here: starting and ending anything.
+//! * All paths are canonical, because mounts, marks and open files are compared with them.
+//! * No two workers or leases share a directory.
+//! * Nothing is created inside a mount that a job placed over a worker's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;
@@ -59,53 +59,55 @@ use detection::Detection;
 pub use distance::Distance;
 pub(crate) use short_paths::ShortPaths;
 
-/// The variable by which processes of a lease, or of a cleaning run, are known.
+/// The environment variable that identifies the processes of a lease or a cleaning run.
 pub const MARK: &str = "REMUDA_LEASE_MARK";
 
-/// In a job's working folder, the file in which it may declare its worker unfit (see `cleanup::marker`).
+/// The name of the file in a job's working directory in which the job can declare its worker unfit (see
+/// `cleanup::marker`).
 pub(crate) const OUTCOME: &CStr = c".remuda-outcome";
 
-/// The agent's own parts of a worker's folder.
+/// The subdirectories that the agent creates in each worker's directory.
 const PARTS: [&str; 4] = ["leases", "tmp", "aside", "kept"];
 
-/// This host, as one agent uses it.
+/// One agent's view of its host, including its state directory, cgroups and detected capabilities.
 #[derive(Debug)]
 pub struct Host {
     state: PathBuf,
     switches: Switches,
-    /// What was found out at the start.
+    /// The capabilities detected at startup.
     detection: Detection,
-    /// The same, where something that has passed since was in the way then.
+    /// The capabilities detected later, if a temporary error made the detection at startup inconclusive.
     later_detection: OnceLock<Detection>,
     launcher: Launcher,
     record: Record,
-    /// The state folder as it was opened; a mount over it does not change what this stands for.
+    /// A descriptor of the state directory. It still refers to the original directory if something is mounted over its
+    /// path.
     anchor: OwnedFd,
-    /// Mounts at `workers` and at the workers' folders that are the operator's; kept in `mounted.json`.
+    /// The operator's mounts on `workers` and on each worker's directory, as saved in `mounted.json`.
     given: Mutex<Stacks>,
-    /// The workers that this process serves, by full name.
+    /// The full names of the workers that this process serves.
     known: Mutex<BTreeSet<Arc<str>>>,
-    /// Where the workers' groups of cgroup v1 are, if that limits their memory.
+    /// The directory of the workers' cgroup v1 groups, if those are used to limit memory.
     memory_groups: Option<PathBuf>,
-    /// How far the replicas are, as the agent's heartbeats tell.
+    /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
     distance: Arc<Distance>,
     archive: Archive,
 }
 
-/// What must be the same after a restart.
+/// The contents of `host.json`, which must stay the same across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// Random: marks this agent's leases, as others may run on this host.
+    /// A random ID that distinguishes this agent's leases from those of other agents on the host.
     instance: String,
-    /// Where this agent's cgroups are.
+    /// The directory that contains this agent's cgroups.
     #[serde(default)]
     groups: Option<PathBuf>,
 }
 
 impl Host {
-    /// Makes or finds what the agent keeps below `state`, and tries what the host can do.
+    /// Opens or creates the agent's files in the `state` directory, and detects the host's capabilities.
     ///
-    /// Only one agent at a time may have a state folder open; holding the lock is the caller's.
+    /// Only one agent may use a state directory at a time. The caller must hold its lock.
     pub fn open(state: &Path, switches: &Switches, launcher: Launcher) -> io::Result<Arc<Self>> {
         fs::create_dir_all(state.join("workers"))?;
         let state = fs::canonicalize(state)?;
@@ -129,7 +131,8 @@ impl Host {
             let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, lacks))?;
             memory_groups = Some(own.join(format!("remuda-{}", record.instance)));
         }
-        // Not written without need: an agent must be able to start on a full disk, which its cleaning empties.
+        // Write only if something changed. The agent must be able to start on a full disk, so that its cleaning can
+        // free space.
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
         }
@@ -154,17 +157,18 @@ impl Host {
         Ok(Arc::new(host))
     }
 
-    /// What it can do.
+    /// Returns the host's capabilities.
     pub fn capabilities(&self) -> &Capabilities {
         &self.detection().capabilities
     }
 
-    /// How far the replicas are: set by the agent's session, read by checks.
+    /// Returns the estimator of round-trip time and clock skew. The session updates it, and health checks read it.
     pub fn distance(&self) -> Arc<Distance> {
         Arc::clone(&self.distance)
     }
 
-    /// The folders of `worker` (`pools/{pool}/workers/{worker}`), made if they are absent.
+    /// Returns the paths of `worker`, given as `pools/{pool}/workers/{worker}`, and creates its directories if they are
+    /// missing.
     pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
         let roots = self.roots_of(worker.into())?;
         if locked(&self.known).insert(Arc::clone(&roots.worker)) {
@@ -174,7 +178,8 @@ impl Host {
         Ok(roots)
     }
 
-    /// The same for work of the agent's own that is like a worker's. It is not among [`Self::others`].
+    /// Like [`Self::roots`], but for the agent's internal work that needs a worker's directories. It is not listed by
+    /// [`Self::others`].
     pub(crate) fn unlisted_roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
         let roots = self.roots_of(worker.into())?;
         roots.make()?;
@@ -187,15 +192,17 @@ impl Host {
         Ok(Roots { host: Arc::clone(self), worker, name, uid })
     }
 
-    /// The other workers that this process serves. An error if the user of one cannot be read: were it left out, another's
-    /// cleaning could empty its folders.
+    /// Returns all workers that this process serves except `worker`.
+    ///
+    /// Fails if the user ID of any of them cannot be read. Omitting that worker could let another worker's cleaning
+    /// empty its directories.
     pub(crate) fn others(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
         let known = locked(&self.known);
         let others = known.iter().filter(|other| &***other != worker);
         others.map(|other| self.roots_of(Arc::clone(other))).collect()
     }
 
-    /// Removes the cgroups that are empty. For an agent that leaves; best effort.
+    /// Removes the agent's empty cgroups at shutdown, ignoring errors.
     pub fn dissolve(&self) {
         if let Some(groups) = &self.memory_groups {
             let _ = Cgroup::at(groups.clone()).remove();
@@ -210,28 +217,30 @@ impl Host {
         let _ = fs::remove_dir(groups);
     }
 
-    /// The agent's own folder.
+    /// Returns the agent's state directory.
     pub(crate) fn state(&self) -> &Path {
         &self.state
     }
 
-    /// What is kept of ended jobs.
+    /// Returns the archive of ended jobs.
     pub(crate) fn archive(&self) -> &Archive {
         &self.archive
     }
 
-    /// Whether ended jobs go there. Not where the next one could read them: it has the agent's user, and sees the agent's folder.
+    /// Returns `true` if the output of ended jobs is archived. It is not if retention is zero, or if jobs are not
+    /// contained and could read the archive.
     pub(crate) fn keeps_output(&self) -> bool {
         let Capabilities { own_uid, namespaces, .. } = self.capabilities();
         (*own_uid || *namespaces) && !self.job_defaults().output_kept.is_zero()
     }
 
-    /// Whether jobs are kept from gaining rights: always, unless the operator wants them to be the agent's user in full.
+    /// Returns `true` if jobs are prevented from gaining privileges. They are unless the operator has disabled
+    /// `own-uid`.
     pub(crate) fn closes_privileges(&self) -> bool {
         self.switches.allows("own-uid")
     }
 
-    /// What the operator gives jobs.
+    /// Returns the defaults that the operator has configured for jobs.
     pub(crate) fn job_defaults(&self) -> &JobDefaults {
         self.switches.job_defaults()
     }
@@ -240,13 +249,13 @@ impl Host {
         &self.launcher
     }
 
-    /// The folder in which new groups are made; none where the host has no usable cgroup v2.
+    /// Returns the directory in which to create cgroups, or `None` if the host has no usable cgroup v2.
     fn groups_for_new(&self) -> Option<&Path> {
         self.capabilities().cgroup.as_ref().and(self.record.groups.as_deref())
     }
 }
 
-/// What belongs to one worker.
+/// The directories, cgroups and user ID of one worker. This is unrelated to fresh root file systems.
 #[derive(Debug, Clone)]
 pub struct Roots {
     host: Arc<Host>,
@@ -256,28 +265,29 @@ pub struct Roots {
 }
 
 impl Roots {
-    /// The worker, `pools/{pool}/workers/{worker}`.
+    /// Returns the worker's full name, `pools/{pool}/workers/{worker}`.
     pub fn worker(&self) -> &str {
         &self.worker
     }
 
-    /// The host.
+    /// Returns the host that the worker is on.
     pub fn host(&self) -> &Arc<Host> {
         &self.host
     }
 
-    /// The user of the worker's jobs, and of nothing else; none where they have the agent's.
+    /// Returns the dedicated user ID of the worker's jobs, or `None` if they run as the agent's user.
     pub(crate) fn uid(&self) -> Option<u32> {
         self.uid
     }
 
-    /// The memory that the worker's job may have; none for the host's.
+    /// Returns the memory limit of the worker's job, or `None` if there is none.
     pub(crate) fn memory_limit(&self) -> Option<MemoryLimit> {
         let v1 = self.host.memory_groups.as_ref().map(|groups| groups.join(&*self.name));
         self.host.job_defaults().memory.map(|bytes| MemoryLimit { bytes, v1 })
     }
 
-    /// What hooks and probes are told of the worker: its name, the user of its jobs, its labels and its annotations.
+    /// Returns the environment variables that describe the worker to hooks and probes: its name, user ID, labels and
+    /// annotations.
     pub(crate) fn variables(&self) -> BTreeMap<String, String> {
         let uid = self.uid.unwrap_or_else(|| rustix::process::getuid().as_raw());
         let mut variables = self.host.job_defaults().about(&self.worker);
@@ -286,42 +296,42 @@ impl Roots {
         variables
     }
 
-    /// The folder that holds everything of the worker.
+    /// Returns the directory that contains all of the worker's files.
     pub fn folder(&self) -> PathBuf {
         self.host.state.join("workers").join(&*self.name)
     }
 
-    /// The worker's pool.
+    /// Returns the ID of the worker's pool.
     pub(crate) fn pool(&self) -> &str {
         self.worker.strip_prefix("pools/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
     }
 
-    /// For what must outlive cleaning.
+    /// Returns the directory for state that must survive cleaning.
     pub fn kept(&self) -> PathBuf {
         self.folder().join("kept")
     }
 
-    /// Where folders are moved to before they are removed.
+    /// Returns the directory into which files are moved before they are deleted.
     pub fn aside(&self) -> PathBuf {
         self.folder().join("aside")
     }
 
-    /// The folder of the leases' folders.
+    /// Returns the parent directory of the worker's lease directories.
     pub fn leases(&self) -> PathBuf {
         self.folder().join("leases")
     }
 
-    /// The folder of the leases' TMPDIRs.
+    /// Returns the parent directory of the leases' `TMPDIR`s.
     pub fn temporaries(&self) -> PathBuf {
         self.folder().join("tmp")
     }
 
-    /// The lease with this epoch; nothing of it need exist.
+    /// Returns the paths of the lease with this epoch. They need not exist.
     pub fn lease(&self, epoch: u64) -> LeasePaths {
         LeasePaths { roots: self.clone(), epoch, execution: None }
     }
 
-    /// Epochs of the leases that have a folder, sorted.
+    /// Returns the epochs of the leases that have a directory, in ascending order.
     pub fn epochs(&self) -> io::Result<Vec<u64>> {
         let mut epochs = Vec::new();
         for entry in fs::read_dir(self.leases())? {
@@ -331,13 +341,15 @@ impl Roots {
         Ok(epochs)
     }
 
-    /// Where a further folder of the pool's is for this worker: `{worker}` in it becomes the worker's id.
+    /// Returns the path of one of the pool's extra directories for this worker, by replacing `{worker}` with the
+    /// worker's ID.
     pub fn further(&self, folder: &str) -> PathBuf {
         let id = self.worker.rsplit('/').next().unwrap_or(&self.worker);
         PathBuf::from(folder.replace("{worker}", id))
     }
 
-    /// The groups of this worker that exist, each with the token (an epoch or a run) in its name.
+    /// Returns the worker's existing cgroups, each with the token in its name, which is a lease's epoch or a cleaning
+    /// run's token.
     pub(crate) fn groups(&self) -> io::Result<Vec<(u64, Cgroup)>> {
         let Some(base) = self.host.record.groups.as_deref() else { return Ok(Vec::new()) };
         let token = |name: &str| name.strip_prefix(&*self.name)?.strip_prefix('-')?.parse::<u64>().ok();
@@ -348,65 +360,66 @@ impl Roots {
         Ok(groups)
     }
 
-    /// The group of a token; none where the host has no usable cgroup v2.
+    /// Returns the cgroup for a lease or cleaning run, or `None` if the host has no usable cgroup v2.
     pub(crate) fn group(&self, token: u64) -> Option<Cgroup> {
         let base = self.host.groups_for_new()?;
         Some(Cgroup::at(base.join(format!("{}-{token}", self.name))))
     }
 
-    /// The mark of a token (an epoch or a run).
+    /// Returns the value of [`MARK`] for a lease or cleaning run.
     pub(crate) fn mark(&self, token: u64) -> String {
         format!("{}/{}/{token}", self.host.record.instance, self.name)
     }
 
-    /// What the environment entry of each mark of this agent's workers begins with.
+    /// Returns the prefix that the [`MARK`] environment entries of all this agent's workers share.
     pub(crate) fn mark_of_any(&self) -> Vec<u8> {
         format!("{MARK}={}/", self.host.record.instance).into_bytes()
     }
 
-    /// What the environment entry of each of this worker's marks begins with.
+    /// Returns the prefix that all [`MARK`] environment entries of this worker share.
     pub(crate) fn mark_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/{}/", self.host.record.instance, self.name).into_bytes()
     }
 }
 
-/// The paths and marks of one lease on this host, or of one of its executions.
+/// The paths and process mark of one lease on this host, or of one execution under that lease.
 #[derive(Debug, Clone)]
 pub struct LeasePaths {
     roots: Roots,
     epoch: u64,
-    /// The execution that is meant; none for the lease's own command.
+    /// The ID of the execution, or `None` for the lease's main command.
     execution: Option<Arc<str>>,
 }
 
 impl LeasePaths {
-    /// The lease's epoch.
+    /// Returns the lease's epoch.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The worker's.
+    /// Returns the paths of the lease's worker.
     pub fn roots(&self) -> &Roots {
         &self.roots
     }
 
-    /// The same lease, where the execution with this id is meant; without an id, the lease's own command.
+    /// Returns the paths of the execution with this ID under the same lease, or of the lease's main command if `id` is
+    /// `None`.
     #[must_use]
     pub fn execution(&self, id: Option<&str>) -> Self {
         Self { execution: id.map(Arc::from), ..self.clone() }
     }
 
-    /// The id of the execution that is meant; none for the lease's own command.
+    /// Returns the ID of the execution, or `None` for the lease's main command.
     pub fn execution_id(&self) -> Option<&str> {
         self.execution.as_deref()
     }
 
-    /// The lease's folder: records, output, and the job's own folders in it.
+    /// Returns the lease's directory, which contains its records, its output and the job's own directories.
     pub fn folder(&self) -> PathBuf {
         self.roots.leases().join(self.epoch.to_string())
     }
 
-    /// The folder of the records and streams of the execution that is meant.
+    /// Returns the directory that contains this execution's records and streams.
     pub fn records(&self) -> PathBuf {
         match &self.execution {
             None => self.folder(),
@@ -414,27 +427,27 @@ impl LeasePaths {
         }
     }
 
-    /// The folder of the executions that have an id.
+    /// Returns the parent directory of the lease's named executions.
     pub(crate) fn executions(&self) -> PathBuf {
         self.folder().join("executions")
     }
 
-    /// The job's working folder.
+    /// Returns the job's working directory.
     pub fn work(&self) -> PathBuf {
         self.folder().join("work")
     }
 
-    /// The job's HOME.
+    /// Returns the job's `HOME` directory.
     pub fn home(&self) -> PathBuf {
         self.folder().join("home")
     }
 
-    /// The job's XDG_RUNTIME_DIR.
+    /// Returns the job's `XDG_RUNTIME_DIR`.
     pub fn run(&self) -> PathBuf {
         self.folder().join("run")
     }
 
-    /// The job's TMPDIR; outside the lease's folder, since another step removes it.
+    /// Returns the job's `TMPDIR`. It is outside the lease's directory, because a different cleaning step removes it.
     pub fn tmp(&self) -> PathBuf {
         self.roots.temporaries().join(self.epoch.to_string())
     }
@@ -448,12 +461,12 @@ impl LeasePaths {
     }
 }
 
-/// Where a job with this working folder may declare its worker unfit.
+/// Returns the path of the file in which a job with this working directory can declare its worker unfit.
 pub(crate) fn outcome_file(work: &Path) -> PathBuf {
     work.join(OUTCOME.to_str().expect("the name is ASCII"))
 }
 
-/// `pools/{pool}/workers/{worker}` as a file name: `pool.worker`, with every byte escaped that could mean something else.
+/// Converts `pools/{pool}/workers/{worker}` to the file name `pool.worker`, percent-encoding any unsafe bytes.
 fn folder_name(worker: &str) -> String {
     let short = worker.strip_prefix("pools/").unwrap_or(worker).replacen("/workers/", ".", 1);
     let mut name = String::with_capacity(short.len());

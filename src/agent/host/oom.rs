@@ -1,24 +1,27 @@
-//! Kills for lack of memory since the worker was last accepted: of the whole host, and of the worker's own jobs.
+//! Counts out-of-memory kills since the worker's last accepted receipt, for the whole host and for the worker's own
+//! jobs.
 //!
-//! The kernel counts the host's kills since it was booted, and a group's since it was made, where groups have the memory
-//! controller. Elsewhere its log names their users, and is read only when the host's count has risen. The log is short:
-//! where it names fewer kills than were counted, it is not known whose the others were.
+//! The kernel counts the host's kills since boot. It also counts the kills in each cgroup that has the memory
+//! controller. Without that controller, kills are attributed by the user IDs in the kernel log, which is read only when
+//! the host's count has risen. The log is short, so if it lists fewer kills than were counted, the rest cannot be
+//! attributed.
 //!
-//! What counts here begins anew when the registry has accepted a receipt, and when an operator resumes the worker, who has
-//! looked at it then; not with a retry of the pool's, which would only wait until it is forgotten.
+//! The counts are reset when the registry accepts a receipt, and when an operator resumes the worker. An automatic
+//! retry does not reset them, because the worker would then pass just by waiting.
 //!
-//! The answer to a report may never be heard: it is lost, the watch overtakes it, or the agent dies. So what a receipt says is
-//! noted before it is sent, and the next run takes it for accepted if the worker has been on offer since.
+//! The response to a report may never arrive: it can be lost, the watch can overtake it, or the agent can crash. The
+//! reported counts are therefore saved before the receipt is sent, and the next run treats them as accepted if the
+//! worker has been available since.
 //!
 //! ```text
-//! <state>/oom/<pool.worker>.json    the boot, the host's count that was accepted, and kills in groups that may be gone
+//! <state>/oom/<pool.worker>.json    the boot ID, the accepted host count, and the kills in cgroups that may have been removed
 //! ```
 //!
-//! Invariants
-//! * What was killed is counted until it is accepted, also over a restart of the agent; a reboot counts from zero.
-//! * Nothing is written while nothing is killed.
+//! # Invariants
 //!
-//! Never here: how many are too many.
+//! * A kill is reported until it is accepted, even across agent restarts. After a reboot, the host's count starts from
+//!   zero.
+//! * The record is not rewritten while nothing is killed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,42 +35,43 @@ use super::oom_log::OomKill;
 use crate::host::Roots;
 use crate::os::{kernel, process, record};
 
-/// Tries to read the host's count and its log without a kill between the two.
+/// The maximum number of attempts to read the host's kill count and the kernel log without a kill happening in between.
 const LOOKS: u32 = 3;
 
-/// A record is read and written again: by a run, and by the answer to the report of the one before.
+/// Serializes updates of the records, because a cleaning run can race with the response to the previous run's report.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// From where kills count.
+/// The saved state from which a worker's kills are counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OomRecord {
     boot_id: String,
-    /// The host's count that was accepted.
+    /// The host's kill count up to which kills have been accepted.
     host: u64,
-    /// Kills in each lease's group that were not accepted yet, by epoch.
+    /// The number of kills not yet accepted for each lease, by epoch.
     jobs: BTreeMap<u64, u64>,
-    /// The run that was accepted last.
+    /// The token of the last accepted cleaning run.
     run: u64,
-    /// The last run, if its receipt has kills, and those of the host in it.
+    /// The token and host kill count of the last reported run, if its receipt contained kills.
     #[serde(default)]
     reported: Option<(u64, u64)>,
-    /// The host's count, and the last kill's record, when the kernel's log was read last.
+    /// The host's kill count and the sequence number of the last kill's log record, as of the last read of the kernel
+    /// log.
     #[serde(default)]
     looked: (u64, u64),
-    /// Whether there were kills since then that the log could not be asked about.
+    /// Whether there have been kills since then for which the kernel log could not be read.
     #[serde(default, rename = "untold")]
     log_missed: bool,
-    /// Whether the log did not say any more whose some kills were.
+    /// Whether some kills could not be attributed because the kernel log no longer listed them.
     #[serde(default)]
     overwritten: bool,
 }
 
-/// Kills since the worker was last accepted; none where the kernel does not count them.
+/// The out-of-memory kills since the worker's last accepted receipt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OomKills {
-    /// On the host.
+    /// The number of kills on the whole host, or `None` if the kernel does not count them.
     pub host: Option<u64>,
-    /// In the worker's jobs.
+    /// The number of kills in the worker's jobs, or `None` if it is unknown.
     pub worker: Option<u64>,
 }
 
@@ -78,7 +82,7 @@ impl OomKills {
 }
 
 impl OomRecord {
-    /// Notes what was killed in groups; with `resumed`, all of it is over.
+    /// Records the kills found in each lease's cgroup. If `resumed` is set, resets all counts instead.
     fn note(&mut self, found: impl Iterator<Item = (u64, u64)>, host: Option<u64>, resumed: bool) {
         self.jobs.extend(found.filter(|(_, kills)| *kills > 0));
         if resumed {
@@ -88,18 +92,20 @@ impl OomRecord {
         }
     }
 
-    /// What was killed until the host's count was this is not looked for in the log.
+    /// Marks the kills up to this host count as not the worker's, so that they are not looked up in the kernel log.
     fn pass_over(&mut self, host: u64) {
         self.looked.0 = self.looked.0.max(host);
     }
 
-    /// Whether the log may name kills that were not looked at.
+    /// Returns `true` if the host's count includes kills that have not been looked up in the kernel log.
     fn has_news(&self, host: u64) -> bool {
         host > self.looked.0.max(self.host)
     }
 
-    /// Notes for a lease which of the kills in the log are the worker's. `looked`: the host's count, with the log of that
-    /// moment. `is_ours`: none where the log does not say enough.
+    /// Attributes the worker's new kills in the kernel log to the lease with this epoch.
+    ///
+    /// `snapshot` is the host's kill count with the log at that moment. `is_ours` returns `None` for a kill that cannot
+    /// be attributed.
     fn note_log(
         &mut self,
         epoch: u64,
@@ -122,13 +128,13 @@ impl OomRecord {
         self.log_missed = false;
     }
 
-    /// What was killed since, while the host's count is this.
+    /// Returns the kills not yet accepted, given the host's current count.
     fn since(&self, host: Option<u64>) -> OomKills {
         let worker = Some(self.jobs.values().sum());
         OomKills { host: host.map(|count| count.saturating_sub(self.host)), worker }
     }
 
-    /// These kills are over. The same answer again changes nothing.
+    /// Removes the kills of an accepted receipt from the counts. Accepting the same run again has no effect.
     fn accept(&mut self, run: u64, kills: OomKills) {
         if self.run < run {
             self.run = run;
@@ -138,14 +144,16 @@ impl OomRecord {
         }
     }
 
-    /// The last receipt was accepted if the worker was on offer or leased at its token or a later one, `passed`.
+    /// Treats the last reported receipt as accepted if `passed`, the highest token at which the worker was available or
+    /// leased, is at least its token.
     fn settle(&mut self, passed: u64) {
         if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= passed) {
             self.accept(run, OomKills { host: Some(host), worker: None });
         }
     }
 
-    /// The mark in this boot: what was killed before is not accepted by a reboot, and the host counts from zero.
+    /// Adapts the record to the current boot. After a reboot the host's count restarts at zero, but the worker's
+    /// unaccepted kills are kept.
     fn in_boot(self, boot_id: String) -> Self {
         if self.boot_id == boot_id {
             self
@@ -156,8 +164,10 @@ impl OomRecord {
     }
 }
 
-/// Before a run's steps, which remove the groups: notes what was killed in them. `resumed`: an operator has looked at the
-/// worker, and what was killed until now is over. `passed`: the highest token at which it is known to have been on offer or leased.
+/// Records the kills in the worker's cgroups. Call this before a cleaning run's steps, which remove the cgroups.
+///
+/// If `resumed` is set, an operator has inspected the worker and all counts are reset. `passed` is the highest token at
+/// which the worker is known to have been available or leased.
 pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     let _writing = WRITING.lock();
     let (before, groups) = (read(roots)?, roots.groups()?);
@@ -175,7 +185,8 @@ pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     write(roots, &before, &mark)
 }
 
-/// Before a job: what was killed until now was not of it, and the log may be too short to say so at its end.
+/// Excludes all earlier kills from attribution to the job that is about to start. By the time it ends, the kernel log
+/// may no longer list them.
 pub(crate) fn pass_over(roots: &Roots) -> io::Result<()> {
     let _writing = WRITING.lock();
     let before = read(roots)?;
@@ -184,7 +195,8 @@ pub(crate) fn pass_over(roots: &Roots) -> io::Result<()> {
     write(roots, &before, &mark)
 }
 
-/// Whether a process that was killed is of the worker's jobs. Those with the agent's user are in its group.
+/// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
+/// user are recognized by being in its cgroup.
 fn of_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
     let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_group());
     let group = group.unwrap_or_default();
@@ -196,7 +208,7 @@ fn of_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
     }
 }
 
-/// The host's count, with the log as it was at that moment.
+/// Returns the host's kill count together with a matching snapshot of the kernel log.
 fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
     for _ in 0..LOOKS {
         let (host, log) = (host_count()?, oom_log::all(Path::new(oom_log::LOG))?);
@@ -211,7 +223,7 @@ fn counts_in_groups(roots: &Roots) -> bool {
     groups_of(roots).is_some_and(|groups| has_memory(&groups))
 }
 
-/// What was killed since the worker was last accepted.
+/// Returns the kills since the worker's last accepted receipt.
 pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     let _writing = WRITING.lock();
     let mark = read(roots)?;
@@ -220,7 +232,7 @@ pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
-/// A receipt with these kills is about to be reported.
+/// Records that a receipt with these kills is about to be reported.
 pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
@@ -230,7 +242,7 @@ pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     write(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
 }
 
-/// A receipt with these kills was accepted: they are over.
+/// Records that a receipt with these kills was accepted, so that they are not reported again.
 pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
@@ -242,7 +254,8 @@ pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     write(roots, &before, &mark)
 }
 
-/// The mark as it stands in this boot. A worker that has none begins with the host's present count.
+/// Reads the worker's record for the current boot. If there is none, creates one that starts at the host's current
+/// count.
 fn read(roots: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
     let path = path(roots)?;
@@ -252,14 +265,14 @@ fn read(roots: &Roots) -> io::Result<OomRecord> {
             let host = host_count()?.unwrap_or(0);
             let mark = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
             fs::create_dir_all(path.parent().unwrap_or(&path))?;
-            // Means little after the next boot, so it need not survive a power cut.
+            // The record matters little after a reboot, so it does not need to survive a power failure.
             record::write_unsynced(&path, &mark)?;
             Ok(mark)
         }
     }
 }
 
-/// Beside the workers' folders: what is in those is cleaned.
+/// Returns the path of the worker's record. It is outside the worker's directory, so that cleaning does not remove it.
 fn path(roots: &Roots) -> io::Result<PathBuf> {
     let folder = roots.folder();
     let name = folder.file_name().ok_or(io::ErrorKind::NotFound)?;
@@ -270,12 +283,12 @@ fn write(roots: &Roots, before: &OomRecord, mark: &OomRecord) -> io::Result<()> 
     if mark == before { Ok(()) } else { record::write_unsynced(&path(roots)?, mark) }
 }
 
-/// Kills since the host was booted; none where the kernel does not count them.
+/// Returns the host's kill count since boot, or `None` if the kernel does not count kills.
 fn host_count() -> io::Result<Option<u64>> {
     Ok(number(&kernel::text("/proc/vmstat")?, "oom_kill"))
 }
 
-/// Kills in a group and below.
+/// Returns the kill count of a cgroup and its descendants.
 fn killed_in(group: &Path) -> Option<u64> {
     number(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
 }
@@ -289,7 +302,7 @@ fn has_memory(groups: &Path) -> bool {
     enabled.is_ok_and(|enabled| enabled.split_whitespace().any(|controller| controller == "memory"))
 }
 
-/// The number behind a word, of a file with such lines.
+/// Returns the value for `key` from a file of `key value` lines.
 fn number(text: &str, word: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(word)?.strip_prefix(' ')?.trim().parse().ok())
 }
@@ -318,7 +331,7 @@ mod tests {
         let kills = |host, worker| OomKills { host: Some(host), worker: Some(worker) };
         mark.note([(7, 0), (8, 3)].into_iter(), Some(12), false);
         assert_eq!(mark.since(Some(12)), kills(2, 3));
-        // The group is gone, and the run is tried again: nothing is forgotten, nothing counted twice.
+        // The cgroup is gone and the run is retried. No kill may be lost or counted twice.
         mark.note([].into_iter(), Some(13), false);
         mark.note([(8, 3)].into_iter(), Some(13), false);
         assert_eq!(mark.since(Some(13)), kills(3, 3));
@@ -419,7 +432,7 @@ mod tests {
         begin(roots, false, 0).unwrap();
         accept(roots, 3, OomKills { host: Some(0), worker: None }).unwrap();
         assert_eq!(written(), first);
-        // Half of what an answer takes away; the kernel's own count cannot be raised here.
+        // Test only the worker's count, because the test cannot raise the kernel's count for the host.
         let mark = read(roots).unwrap();
         record::write_unsynced(&file, &OomRecord { jobs: BTreeMap::from([(7, 1)]), ..mark.clone() }).unwrap();
         accept(roots, 8, OomKills { host: Some(0), worker: Some(1) }).unwrap();

@@ -1,18 +1,16 @@
-//! Processes that the kernel killed for lack of memory, as its log names them.
+//! Reads out-of-memory kills from the kernel log.
 //!
-//! A cgroup counts its kills only where it has the memory controller, which a service cannot pass on to the groups of its jobs
-//! before systemd 254: that starts a service in the service's own group, and the kernel lets no process into a group that passes
-//! controllers on. An agent could then not be restarted while jobs run. The log names the user and the group of each process
-//! that was killed, on every host.
+//! A cgroup counts its kills only if it has the memory controller, and before systemd 254 a service cannot delegate
+//! that controller to its jobs' cgroups. Those versions start a service in the service's own cgroup, and the kernel
+//! allows no process in a cgroup that delegates controllers, so the agent could not be restarted while jobs run. The
+//! kernel log works on every host, and names the user and cgroup of each killed process.
 //!
 //! ```text
-//!   oom-kill:..,task_memcg=/system.slice/x.service,task=cc1,pid=7,uid=1000     at most ten within some seconds
-//!   Out of memory: Killed process 7 (cc1) total-vm:9kB, .. UID:1000 ..         one for each that is counted
+//!   oom-kill:..,task_memcg=/system.slice/x.service,task=cc1,pid=7,uid=1000     rate-limited to ten within a few seconds
+//!   Out of memory: Killed process 7 (cc1) total-vm:9kB, .. UID:1000 ..         one for every counted kill
 //! ```
 //!
-//! Newer records overwrite the oldest ones. Who counts kills sees then that there were more of them.
-//!
-//! Never here: counting; reading the log while nothing was killed.
+//! New records overwrite the oldest ones. The caller detects this by comparing the log with the kernel's kill count.
 
 use std::fs::File;
 use std::io;
@@ -23,37 +21,37 @@ use std::path::Path;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-/// The kernel's log, a record at a time.
+/// The device from which the kernel log is read, one record per read.
 pub(super) const LOG: &str = "/dev/kmsg";
 
 mod limits {
-    /// Bytes of one record, as the kernel makes them at most.
+    /// The maximum size of a kernel log record, in bytes.
     pub(super) const RECORD: usize = 8192;
-    /// Records that are read; the largest logs have some hundred thousand.
+    /// The maximum number of records to read. The largest kernel logs hold a few hundred thousand.
     pub(super) const RECORDS: usize = 1_000_000;
 }
 
-/// One process that was killed.
+/// A process that the kernel killed for lack of memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OomKill {
-    /// The record's number, which counts up from the boot.
+    /// The sequence number of the log record, which increases from boot.
     pub(super) number: u64,
-    /// Its user, where the kernel says so.
+    /// The process's user ID, if the log includes it.
     pub(super) uid: Option<u32>,
-    /// Its cgroup, of the hierarchy that has the memory controller, where the kernel says so.
+    /// The process's cgroup in the hierarchy that has the memory controller, if the log includes it.
     pub(super) group: Option<String>,
 }
 
-/// What the kernel says of one process in a record.
+/// A kernel log record about an out-of-memory kill.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum OomRecordLine {
-    /// It is to be killed.
+    /// The kernel selected this process to be killed.
     Chosen { pid: u32, uid: u32, group: String },
-    /// It was killed.
+    /// The kernel killed this process.
     Killed { number: u64, pid: u32, uid: Option<u32> },
 }
 
-/// Those that the log still names, the oldest first.
+/// Returns all kills that are still in the kernel log, oldest first.
 pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
     let mut log = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(log)?;
     let (mut lines, mut record) = (Vec::new(), vec![0; limits::RECORD]);
@@ -62,7 +60,7 @@ pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
             Ok(0) => break,
             Ok(length) => lines.extend(parse(&String::from_utf8_lossy(&record[..length]))),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            // Overwritten meanwhile: the next read goes on with the oldest that is left.
+            // The next record was overwritten. The following read continues with the oldest remaining one.
             Err(error) if error.raw_os_error() == Some(Errno::PIPE.raw_os_error()) => {}
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
@@ -71,7 +69,7 @@ pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
     Ok(kills(lines))
 }
 
-/// Each that was killed, with what was said of it when it was chosen.
+/// Combines each `Killed` record with the preceding `Chosen` record for the same process.
 fn kills(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
     let (mut found, mut chosen) = (Vec::new(), None);
     for line in lines {
@@ -87,14 +85,14 @@ fn kills(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
     found
 }
 
-/// `priority,number,time,flags;text`
+/// Parses a record of the form `priority,number,time,flags;text`. Returns `None` if it is not about a kill.
 fn parse(record: &str) -> Option<OomRecordLine> {
     let (head, text) = record.split_once(';')?;
     let mut head = head.split(',');
     let (priority, number) = (head.next()?.parse::<u32>().ok()?, head.next()?.parse().ok()?);
-    // What programs write into the log has another facility than the kernel.
+    // Ignore messages written by user space, whose facility makes the priority 8 or higher.
     let text = text.lines().next().filter(|_| priority < 8)?;
-    // The process's name may be anything, and stands between its other fields.
+    // The process name can contain anything, so parse the fields after it from the end.
     if let Some(chosen) = text.strip_prefix("oom-kill:") {
         let (group, _) = chosen.split_once(",task_memcg=")?.1.split_once(",task=")?;
         let (rest, uid) = chosen.rsplit_once(",uid=")?;
@@ -109,10 +107,10 @@ fn parse(record: &str) -> Option<OomRecordLine> {
     Some(OomRecordLine::Killed { number, pid, uid })
 }
 
-/// This process's group, as the log would name it.
+/// Returns this process's cgroup, as it would appear in the kernel log.
 pub(super) fn own_group() -> Option<String> {
     let text = crate::os::kernel::text("/proc/self/cgroup").ok()?;
-    // `4:memory:/group` of an older hierarchy, `0::/group` of v2.
+    // Lines look like `4:memory:/group` for cgroup v1 and `0::/group` for v2.
     let groups: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect();
     let with = |wanted: &str| groups.iter().find(|(names, _)| names.split(',').any(|name| name == wanted));
     with("memory").or_else(|| with("")).map(|(_, group)| (*group).to_owned())
@@ -122,7 +120,7 @@ pub(super) fn own_group() -> Option<String> {
 mod tests {
     use super::*;
 
-    /// As Linux 6 writes them.
+    /// Sample records in the format of Linux 6.
     const CHOSEN: &str = "6,812,5140900,-;oom-kill:constraint=CONSTRAINT_NONE,nodemask=(null),cpuset=/,mems_allowed=0,\
                           global_oom,task_memcg=/system.slice/remuda-agent.service,task=a,uid=0,pid=7,uid=70001\n \
                           SUBSYSTEM=x\n";
@@ -163,7 +161,7 @@ mod tests {
     fn a_log_that_cannot_be_read_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
         assert!(all(&folder.path().join("none")).is_err());
-        // The real one gives a record at a time.
+        // The real log returns one record per read, so the file holds only one.
         std::fs::write(folder.path().join("log"), KILLED).unwrap();
         assert_eq!(all(&folder.path().join("log")).unwrap().len(), 1);
         assert!(own_group().is_some_and(|group| group.starts_with('/')));

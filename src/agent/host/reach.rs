@@ -1,14 +1,13 @@
-//! How far a worker's jobs have reached into the host since the worker was last clean.
+//! Tracks how much of the host a worker's jobs could modify since the worker was last clean.
 //!
-//! A job with a user of the worker's own, in namespaces of its own, leaves nothing in the places that namespaces hide: that
-//! ends with the job. So nothing is looked for there after it, which a return would have to wait for. That is known from
-//! a file in the worker's folder, not from what the agent does today: the job may be of an agent that had less to contain
-//! it with.
+//! A job with a dedicated user and its own namespaces leaves nothing in the places that the namespaces hide. Cleaning
+//! can skip those places, which makes the return faster. The decision is based on a file in the worker's directory and
+//! not on the current configuration, because the job may have been started by an agent with weaker containment.
 //!
-//! Invariants
-//! * A job that reaches the host is on record before it begins, and until a look has found nothing of it.
+//! # Invariants
 //!
-//! Never here: looking.
+//! * A job that can modify the host is recorded before it starts. The record stays until cleaning has found no
+//!   leftovers.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -20,22 +19,22 @@ use serde::{Deserialize, Serialize};
 use crate::host::Roots;
 use crate::os::record;
 
-/// In the worker's kept folder.
+/// The name of the record file in the worker's `kept` directory.
 const RECORD: &str = "reached";
 
-/// What of the host jobs could change, beside what has folders.
+/// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Reach {
-    /// Nothing.
+    /// Jobs could not modify anything else.
     Nothing,
-    /// The host's files, but for those that namespaces hide.
+    /// Jobs could modify the host's files, except those that namespaces hide.
     Files,
-    /// All that their user may.
+    /// Jobs could modify everything that their user has access to.
     Everything,
 }
 
 impl Reach {
-    /// That of the next job.
+    /// Returns the reach that the worker's next job will have.
     pub(crate) fn of_jobs(roots: &Roots) -> Self {
         match (roots.uid().is_some(), roots.host().capabilities().namespaces) {
             (true, true) => Self::Nothing,
@@ -44,31 +43,33 @@ impl Reach {
         }
     }
 
-    /// That of all jobs since the worker was last clean. A user of the worker's own has nothing by right, whenever it was
-    /// left: where that costs little, it is always looked for.
+    /// Returns the greatest reach of any job since the worker was last clean.
+    ///
+    /// With a dedicated user, the result is at least the reach of the current containment. Anything that such a user
+    /// owns is a leftover, however old, so cleaning always searches for it where that is cheap.
     pub(crate) fn since_clean(roots: &Roots) -> io::Result<Self> {
         let always = if roots.uid().is_some() { Self::of_jobs(roots) } else { Self::Nothing };
         Ok(recorded(roots)?.max(always))
     }
 }
 
-/// That of the jobs since the worker was last clean, as far as it is on record.
+/// Returns the recorded reach of the jobs since the worker was last clean.
 pub(crate) fn recorded(roots: &Roots) -> io::Result<Reach> {
     Ok(record::read(&path(roots))?.unwrap_or(Reach::Nothing))
 }
 
-/// Whether a job that reached the host is on record.
+/// Returns `true` if a job that could modify the host has been recorded.
 pub(crate) fn is_noted(roots: &Roots) -> io::Result<bool> {
     Ok(recorded(roots)? > Reach::Nothing)
 }
 
-/// Says that a job is about to begin.
+/// Records the reach of a job that is about to start.
 pub(crate) fn note(roots: &Roots) -> io::Result<()> {
     let reach = Reach::of_jobs(roots);
     if reach > recorded(roots)? { record::write(&path(roots), &reach) } else { Ok(()) }
 }
 
-/// Says that nothing was found of any job, by a plan that has looked wherever one may have been.
+/// Clears the record after cleaning found no leftovers, if the plan searched everywhere that a job could have reached.
 pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     let looks = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == looks) {

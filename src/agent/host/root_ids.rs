@@ -1,14 +1,16 @@
-//! The ids of fresh roots: a range for each worker that nothing else on the host uses, and that stays, since caches belong to it.
+//! Allocates the user ID ranges of fresh roots.
+//!
+//! Each worker gets a range that nothing else on the host uses. It keeps the range permanently, because its caches are
+//! owned by those IDs.
 //!
 //! ```text
-//! <claims>/root-<first>       the worker's record below; beside the claims of `user_ids`, under the same lock
-//! workers/<w>/kept/root-ids   the first id
+//! <claims>/root-<first>       the path of the worker's record; shares a directory and lock with the claims of `user_ids`
+//! workers/<w>/kept/root-ids   the worker's record, which holds the first ID
 //! ```
 //!
-//! Invariants
-//! * A claim holds as long as the record that it names says the same.
+//! # Invariants
 //!
-//! Never here: namespaces.
+//! * A claim is valid as long as the record that it points to contains the same ID.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -19,12 +21,13 @@ use super::{Roots, user_ids};
 use crate::os::record;
 use crate::sandbox::root::IDS;
 
-/// Where ranges are taken, in this order. Hardly anything uses ids from 2^31 on, and in a root nobody sees them.
+/// The zones from which ranges are taken, in order of preference. Almost nothing uses IDs from 2^31 upwards, and they
+/// are not visible inside a root.
 const ZONES: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
 const CLAIM: &str = "root-";
 
 impl Roots {
-    /// The first of the ids that this worker's roots have, claimed when it is first asked for.
+    /// Returns the first user ID of this worker's fresh roots, claiming a range on first use.
     pub(crate) fn root_ids(&self) -> io::Result<u32> {
         if let Some(first) = self.recorded_root_ids() {
             return Ok(first);
@@ -33,7 +36,7 @@ impl Roots {
         claim(&claims, &self.kept().join("root-ids"), &IdSpace::look()?)
     }
 
-    /// The same if it has any yet.
+    /// Returns the first user ID of this worker's fresh roots, or `None` if it has not claimed a range yet.
     pub(crate) fn recorded_root_ids(&self) -> Option<u32> {
         record::read(&self.kept().join("root-ids")).ok().flatten()
     }
@@ -52,11 +55,12 @@ fn claim(claims: &Path, file: &Path, ground: &IdSpace) -> io::Result<u32> {
     Ok(first)
 }
 
-/// The range that a file among the claims holds for a root; none if it is of another kind, or holds no more, and is removed.
+/// Returns the range that a claim file reserves for a fresh root. Returns `None` if the file is another kind of claim,
+/// or is stale, in which case it is deleted.
 pub(super) fn claimed(claim: &Path) -> Option<Range<u64>> {
     let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM)?.parse().ok()?;
     let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
-    // One that cannot be read counts as held.
+    // Treat a claim that cannot be read as valid.
     if recorded.is_ok_and(|recorded| recorded != Some(first)) {
         let _ = fs::remove_file(claim);
         return None;
@@ -76,7 +80,7 @@ mod tests {
         assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + IDS]);
         fs::remove_file(place.path().join("a")).unwrap();
         assert_eq!(of("c", &all), 1 << 31);
-        // As Podman's manual has it for `--userns=auto`.
+        // Podman's manual suggests this range for `--userns=auto`.
         let podman = IdSpace::without(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));
         assert_eq!(of("d", &podman), 0x7000_0000);
     }

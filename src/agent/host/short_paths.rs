@@ -1,23 +1,26 @@
-//! Short ways to a job's folders. The name of a Unix socket has 107 bytes at most, and programs make theirs below TMPDIR,
-//! HOME and XDG_RUNTIME_DIR: names of pools and workers must not be part of them.
+//! Provides short paths to a job's directories.
+//!
+//! The path of a Unix socket is limited to 107 bytes, and programs create sockets below `TMPDIR`, `HOME` and
+//! `XDG_RUNTIME_DIR`. These paths therefore must not contain pool and worker names.
 //!
 //! ```text
-//! /run/remuda/{work, home, run, tmp}                       in the view of a job that nobody outside needs to understand
+//! /run/remuda/{work, home, run, tmp}                       fixed paths, for jobs whose paths need not be valid on the host
 //! <state>/l/<tag>  ──> workers/<pool.worker>/leases        HOME=<state>/l/<tag>/<epoch>/home
 //! <state>/t/<tag>  ──> workers/<pool.worker>/tmp           TMPDIR=<state>/t/<tag>/<epoch>
 //! ```
 //!
-//! The first are the same for each job on each host. Compilers write the working folder into what they make, so that it is the same
-//! each time only there, and their caches find it again. Not below /tmp: install scripts end with `rm -rf /tmp/*`.
+//! The fixed paths are the same for every job on every host. Compilers embed the working directory in their output, so
+//! their caches hit only if it stays the same. The paths are not below `/tmp`, because install scripts often end with
+//! `rm -rf /tmp/*`.
 //!
-//! The others are links on the host, so that another program, such as a Docker daemon that is asked to mount `$HOME/.m2`, finds the
-//! same folder. In a job's view the folders themselves are there, since programs resolve links before they make a socket. A link
-//! stays as long as the state folder, and nothing is kept in it.
+//! The other paths are symlinks on the host, so a program outside the job finds the same directory, such as a Docker
+//! daemon that is asked to mount `$HOME/.m2`. Inside the job's mount namespace they are real directories, because
+//! programs resolve symlinks before they create a socket. The links hold no data and last as long as the state
+//! directory.
 //!
-//! Invariants
-//! * The agent itself never follows such a link: a job with the agent's user may have changed it.
+//! # Invariants
 //!
-//! Never here: making the folders.
+//! * The agent never follows these links, because a job that runs as the agent's user may have changed them.
 
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
@@ -29,25 +32,26 @@ use remuda_daemon::files;
 use super::{LeasePaths, Roots};
 use crate::sandbox;
 
-/// Where each job finds its folders. On the host these are empty, and only there to be covered.
+/// The parent of the fixed paths at which jobs see their directories. On the host, they are empty mount points.
 const SAME_FOR_ALL: &str = "/run/remuda";
 
-/// Characters of a tag: so many, or more where two workers would have the same.
+/// The possible lengths of a link's name. The shortest one that does not collide with another worker's link is used.
 const TAG: std::ops::RangeInclusive<usize> = 4..=64;
 
-/// Where a job finds its folders.
+/// The paths at which a job sees its directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShortPaths {
     pub(crate) work: PathBuf,
     pub(crate) home: PathBuf,
     pub(crate) run: PathBuf,
     pub(crate) tmp: PathBuf,
-    /// The ends of these ways, each with the folder that is there.
+    /// Each short path, paired with the real directory that it stands for.
     pub(crate) ends: Vec<(PathBuf, PathBuf)>,
 }
 
 impl ShortPaths {
-    /// The ways to a lease's folders that end so; of several to one folder the first, and without any its own path.
+    /// Picks a path for each of the lease's directories: its first short path in `ends`, or its real path if it has
+    /// none.
     pub(crate) fn ending(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
         let way = |folder: PathBuf| {
             let end = ends.iter().find(|(_, there)| *there == folder);
@@ -59,7 +63,7 @@ impl ShortPaths {
 }
 
 impl LeasePaths {
-    /// Makes the short ways where they are missing. Without them the folders' own paths serve.
+    /// Returns the job's short paths, creating them if needed. Falls back to the real paths if that fails.
     pub(crate) fn ways(&self) -> ShortPaths {
         static SAID: Once = Once::new();
         let mut ends = Vec::new();
@@ -103,7 +107,8 @@ impl LeasePaths {
         Ok(ends)
     }
 
-    /// The link in `folder` that leads to a part of the worker's folder.
+    /// Returns a short symlink in the state directory's subdirectory `directory` that points to `part` of the worker's
+    /// directory. Creates it if needed.
     fn link(&self, folder: &str, part: &str) -> io::Result<PathBuf> {
         let folder = self.roots.host.state.join(folder);
         let target = Path::new("../workers").join(&*self.roots.name).join(part);
@@ -130,8 +135,9 @@ impl LeasePaths {
 }
 
 impl Roots {
-    /// Whether the worker's jobs have a view and a user of their own, and no further group. One such as `docker` lets them ask a
-    /// daemon for something, which looks for their paths on the host.
+    /// Returns `true` if the worker's jobs have their own namespaces and user, and no supplementary groups.
+    ///
+    /// A group such as `docker` would let them pass paths to a daemon, which resolves them on the host.
     fn are_jobs_among_themselves(&self) -> bool {
         let has_view = self.uid.is_some() && self.host.capabilities().namespaces;
         has_view && self.host.job_defaults().groups(&self.worker).is_empty()
@@ -159,7 +165,7 @@ mod tests {
         assert_eq!(again.ways(), ways[0]);
         std::fs::create_dir_all(again.home()).unwrap();
         assert_eq!(std::fs::canonicalize(&ways[0].home).unwrap(), again.home());
-        // Another user has put another link in its place.
+        // Simulate another user replacing the link.
         let taken = ways[0].home.ancestors().nth(2).unwrap();
         std::fs::remove_file(taken).unwrap();
         std::os::unix::fs::symlink("/", taken).unwrap();

@@ -1,12 +1,11 @@
-//! A host to try things on: real processes, folders and groups, in a folder of its own.
+//! Test fixtures that provide a host with real processes, directories and cgroups in a temporary directory.
 //!
-//! The tests' executable serves as the binary that is executed again: [`helper`] is a test that does nothing, unless the
-//! last argument is a task.
+//! The test executable doubles as the helper binary. [`helper`] is a test that does nothing unless its last argument is
+//! a helper task.
 //!
-//! Invariants
-//! * What a test started has ended, and its groups are gone, when its bench is dropped.
+//! # Invariants
 //!
-//! Never here: product code.
+//! * When a [`Bench`] is dropped, the processes that its test started are killed and its cgroups are removed.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,76 +18,78 @@ use crate::os::process::Pid;
 use crate::supervisor::{ExecutionState, JobSpec};
 use crate::{cleanup, supervisor};
 
-/// How long anything may take here before it counts as never.
+/// The timeout for anything that a test waits for.
 pub(crate) const NEVER: Duration = Duration::from_secs(30);
 
 #[test]
 fn helper() {
     if std::env::args().next_back().is_some_and(|last| last.starts_with('{')) {
-        // A libtest process has nothing to say at its end.
+        // Exit directly, so that libtest does not print its summary.
         let ended = crate::helper::supervisor_main();
         std::process::exit(if ended == std::process::ExitCode::SUCCESS { 0 } else { 1 });
     }
 }
 
-/// What makes a test's executable run [`helper`] alone.
+/// The arguments that make the test executable run only [`helper`].
 const HELPER: [&str; 5] = ["--exact", "host::trial::helper", "--nocapture", "--test-threads=1", "--"];
 
-/// What is run again as a supervisor: [`helper`].
+/// Returns a launcher that starts supervisors by running [`helper`].
 pub(crate) fn launcher() -> Launcher {
     Launcher::new(std::env::current_exe().unwrap(), HELPER)
 }
 
-/// Copies an executable. Another process does it: while one of this process's threads has the file open for writing, any
-/// process that another thread forks has it open too for a moment, and nobody may run it.
+/// Copies an executable by running `cp`.
+///
+/// If this process wrote the file, a child forked by another thread could briefly inherit the writable descriptor, and
+/// executing the file would fail.
 pub(crate) fn copy_program(from: &str, to: &Path) {
     assert!(std::process::Command::new("cp").arg(from).arg(to).status().unwrap().success());
 }
 
-/// One worker on a host of its own.
+/// A test fixture with one worker on a temporary host.
 pub(crate) struct Bench {
-    /// Outside the state folder; for what must stay untouched.
+    /// A directory outside the state directory, for files that cleaning must not touch.
     pub(crate) outside: PathBuf,
     pub(crate) roots: Roots,
     folder: Option<TempDir>,
 }
 
 impl Bench {
-    /// A host on which these facilities are taken as absent.
+    /// Creates a fixture with the named capabilities disabled.
     pub(crate) fn without(names: &[&str]) -> Self {
         Self::in_folder(tempfile::tempdir().unwrap(), names)
     }
 
-    /// The same, whose jobs are contained by nothing: for what hunts down the dirt of such jobs. They see the host's own
-    /// folders and numbers.
+    /// Creates a fixture without containment, so that jobs see the host's directories and process IDs. Used to test the
+    /// cleanup of such jobs.
     pub(crate) fn plain(names: &[&str]) -> Self {
         Self::without(&[names, &["own-uid", "namespaces"]].concat())
     }
 
-    /// The same, in a folder through which every user may pass.
+    /// Creates a fixture in a directory that every user can traverse.
     pub(crate) fn in_open_folder(names: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         Self::in_folder(folder, names)
     }
 
-    /// The same, in memory if the host has a place for that: for trees whose making would wait for the disk.
+    /// Creates a fixture in `/dev/shm` if possible, for tests with large trees that would be slow to create on disk.
     pub(crate) fn in_memory_without(names: &[&str]) -> Self {
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         Self::in_folder(folder.unwrap(), names)
     }
 
-    /// The same, in a folder below `place`.
+    /// Creates a fixture in a temporary directory below `place`.
     pub(crate) fn within(place: &Path, names: &[&str]) -> Self {
         Self::in_folder(tempfile::tempdir_in(place).unwrap(), names)
     }
 
-    /// The same, whose agent ignores signals, as one does that was started with `nohup`.
+    /// Creates a fixture whose helpers start with signals ignored, as under `nohup`.
     pub(crate) fn deaf(names: &[&str]) -> Self {
         Self::started_after(r#"trap "" HUP INT TERM WINCH"#, names)
     }
 
-    /// The same, whose agent was started by a shell that had done this.
+    /// Creates a fixture whose helpers are started by a shell that first runs `line`.
     pub(crate) fn started_after(line: &str, names: &[&str]) -> Self {
         let test = std::env::current_exe().unwrap().display().to_string();
         let exec = format!(r#"{line}; exec "$0" "$@""#);
@@ -96,7 +97,7 @@ impl Bench {
         Self::launched_by(launcher, tempfile::tempdir().unwrap(), &Switches::without(names.iter().copied()).unwrap())
     }
 
-    /// One whose operator gives jobs what these settings say. Every user may pass through its folder.
+    /// Creates a fixture with the job defaults from `config`, in a directory that every user can traverse.
     pub(crate) fn giving(config: &AgentConfig, names: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -104,7 +105,7 @@ impl Bench {
         Self::launched_by(launcher(), folder, &switches.with_job_defaults(JobDefaults::of(config).unwrap()))
     }
 
-    /// The same, whose state folder `fill` has filled before.
+    /// Creates a fixture whose state directory has been populated by `fill`, as if by an earlier release.
     pub(crate) fn upgraded(place: &Path, names: &[&str], fill: impl FnOnce(&Path)) -> Self {
         let folder = tempfile::tempdir_in(place).unwrap();
         fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -125,14 +126,15 @@ impl Bench {
         Self { outside, roots, folder: Some(folder) }
     }
 
-    /// The same worker after its agent was started again, on a host without these facilities.
+    /// Reopens the host with the named capabilities disabled, as a restarted agent would, and returns the same worker.
     pub(crate) fn again(&self, names: &[&str]) -> Roots {
         let switches = Switches::without(names.iter().copied()).unwrap();
         let host = Host::open(self.roots.host().state(), &switches, launcher()).unwrap();
         host.roots(self.roots.worker()).unwrap()
     }
 
-    /// A plain host with groups and without; only the latter where there are none, which in CI must not be.
+    /// Returns two fixtures without containment, one without cgroups and one with. The second is omitted if the host
+    /// has no cgroups, which is an error in CI.
     pub(crate) fn with_and_without_groups() -> Vec<Self> {
         let mut benches = vec![Self::plain(&["cgroup"])];
         let grouped = Self::plain(&[]);
@@ -167,14 +169,14 @@ impl Drop for Bench {
     }
 }
 
-/// Skips a test for a reason; in CI, as root, nothing is skipped.
+/// Reports that a test is skipped. Panics when running as root in CI, where no test may be skipped.
 pub(crate) fn skip(why: &str) {
     let strict = std::env::var_os("CI").is_some() && rustix::process::geteuid().is_root();
     assert!(!strict, "may not be skipped here: {why}");
     eprintln!("skipped: {why}");
 }
 
-/// Waits for a condition.
+/// Waits until `holds` returns `true`. Panics after [`NEVER`].
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + NEVER;
     while !holds() {
@@ -183,15 +185,15 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Waits for a pid that a job writes into a file.
+/// Waits for a job to write a PID to `file`, and returns it.
 pub(crate) async fn pid_in(file: &Path) -> Pid {
     let read = || fs::read_to_string(file).ok().filter(|text| text.ends_with('\n'));
     until(&format!("{}", file.display()), || read().is_some()).await;
     read().unwrap().trim().parse().unwrap()
 }
 
-/// As [`pid_in`], for a `sleep`: until a new process runs its program, it has the marks, the files and the signals of the
-/// shell that began it.
+/// Like [`pid_in`], but also waits until the process has executed `sleep`. Until then, it still has the environment,
+/// files and signal handlers of its shell.
 pub(crate) async fn sleeper_in(file: &Path) -> Pid {
     let pid = pid_in(file).await;
     until("the sleep", || matches!(crate::os::process::read(pid), Ok(Some(process)) if process.name == b"sleep")).await;
@@ -207,12 +209,12 @@ pub(crate) async fn ended(lease: &LeasePaths) -> supervisor::Exit {
     }
 }
 
-/// The standard signals that a process with this `/proc/self/status` ignores or blocks, as a mask.
+/// Returns the mask of standard signals that are ignored or blocked according to this `/proc/self/status`.
 pub(crate) fn ignored_in(status: &str) -> u64 {
     let masks = status.lines().filter_map(|line| line.strip_prefix("SigIgn:").or(line.strip_prefix("SigBlk:")));
     let masks: Vec<_> = masks.map(|mask| u64::from_str_radix(mask.trim(), 16).unwrap()).collect();
     assert!(!masks.is_empty(), "{status}");
-    // The numbers above are the C library's own, which only it can set.
+    // Mask out the higher signals, which the C library reserves for itself.
     masks.iter().fold(0, |all, mask| all | mask) & ((1 << 31) - 1)
 }
 

@@ -1,23 +1,24 @@
-//! Users for jobs: numbers that nothing else on the host uses, one for each worker.
+//! Allocates a dedicated user ID for each worker from a range that nothing else on the host uses.
 //!
-//! The numbers need no names. A range is drawn where no other is (see `id_ranges`), and is claimed in a folder that all
-//! agents of the host share. A claim holds as long as the agent's own folder says the same, also while the agent is not
-//! running: what its jobs left may be there.
+//! The IDs have no user names. The agent picks a free range (see `id_ranges`) and claims it in a directory that all
+//! agents on the host share. A claim stays valid as long as the agent's own record agrees with it, even while the agent
+//! is not running, because its jobs may have left files behind.
 //!
 //! ```text
-//! /var/lib/remuda/uids/lock, <first>    whose range begins at <first>: instance and folder of an agent
-//! <state>/uids/                         the same where that folder cannot be written
-//! <state>/users.json                    the agent's range, and which worker has which number
+//! /var/lib/remuda/uids/lock, <first>    the claim on the range that starts at <first>: an agent's instance ID and directory
+//! <state>/uids/                         used instead if the shared directory is not writable
+//! <state>/users.json                    the agent's range and the ID of each worker
 //! ```
 //!
-//! When the agent's range changes a worker keeps its number until nothing can be left that belongs to it (see
-//! [`UserIds::renew`]): by the number, cleaning knows whose a process or a file is.
+//! Cleaning identifies a worker's processes and files by its ID. So when the agent's range changes, a worker keeps its
+//! old ID until nothing owned by that ID can remain (see [`UserIds::renew`]).
 //!
-//! Invariants
-//! * No number in a claimed range is in /etc/passwd, /etc/group, /etc/subuid or /etc/subgid, or in another agent's range.
-//! * No two workers of an agent ever share a number.
+//! Users that exist only in a directory service are not detected. On such hosts, the operator must configure the range.
 //!
-//! Never here: users that only a directory service knows; an operator of one configures the range.
+//! # Invariants
+//!
+//! * No ID in a claimed range appears in /etc/passwd, /etc/group, /etc/subuid, /etc/subgid or another agent's range.
+//! * No two workers of an agent ever share an ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -36,12 +37,12 @@ use crate::host::capability::Switches;
 use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
-/// Where the agents of a host tell each other.
+/// The directory in which all agents on a host record their claimed ranges.
 pub(super) const CLAIMS: &str = "/var/lib/remuda/uids";
-/// So long another agent may have the claims locked, which takes a moment unless that agent is stopped.
+/// How long to wait for the lock on the claims. Another agent holds it only briefly, unless that agent is suspended.
 const LOCKED: Duration = Duration::from_secs(10);
 
-/// An agent's range, on record.
+/// An agent's range of user IDs and their assignment to workers, backed by `users.json`.
 #[derive(Debug)]
 pub(crate) struct UserIds {
     file: PathBuf,
@@ -55,9 +56,9 @@ struct Record {
     instance: String,
     #[serde(flatten)]
     span: IdRange,
-    /// Places in the range, by worker.
+    /// Each worker's offset in the range.
     given: BTreeMap<String, u32>,
-    /// Numbers of an earlier range that workers still have.
+    /// The IDs from an earlier range that workers still use.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     held: BTreeMap<String, u32>,
 }
@@ -66,13 +67,13 @@ struct Record {
 struct Claim {
     instance: String,
     state: PathBuf,
-    /// How many numbers it has; one of an older release does not say.
+    /// The size of the range. Claims from older releases omit it.
     #[serde(default = "id_ranges::configured")]
     count: u32,
 }
 
 impl UserIds {
-    /// A range where there may be one; an error says why there is none.
+    /// Claims a range of user IDs. Returns `None` if the agent is not root or dedicated users are disabled.
     pub(crate) fn where_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
         let possible = switches.allows("root") && switches.allows("own-uid") && rustix::process::geteuid().is_root();
         if !possible {
@@ -83,8 +84,10 @@ impl UserIds {
         Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &ground).map(Some)
     }
 
-    /// The range of the agent whose folder this is: one from `configured` on, else the one that it has, unless a better one
-    /// is free. The lock is held until the agent's own record says the same as the claim.
+    /// Claims a range for the agent with this state directory.
+    ///
+    /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
+    /// one is free. The lock must be held until the agent's record matches the claim.
     fn claim_in(
         claims: &Path,
         _lock: &File,
@@ -101,7 +104,7 @@ impl UserIds {
             Some(first) => vec![IdRange::from(first)],
             None => before.iter().map(|record| record.span).chain(ground.drawn(instance)).collect(),
         };
-        // Its own comes first among equals.
+        // The sort is stable, so the agent's current range comes first among equally good ones.
         candidates.sort_by_key(|span| (!ground.stays_free(&span.range()), !span.is_packable()));
         candidates.retain(|span| span.range().end <= 1 << 31);
         let none = || {
@@ -125,7 +128,7 @@ impl UserIds {
             Some(before) => before.moved_to(span),
             None => Record { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
         };
-        // Given to another user meanwhile, whose files must not be taken for a job's.
+        // Give up old IDs that have since been assigned to another user, whose files must not be mistaken for a job's.
         now.held.retain(|_, number| free(&(u64::from(*number)..u64::from(*number) + 1)));
         if before.as_ref() != Some(&now) {
             record::write(&file, &now)?;
@@ -138,7 +141,7 @@ impl UserIds {
         })
     }
 
-    /// A worker's number, given when it is first asked for.
+    /// Returns a worker's user ID, assigning one on first use.
     pub(crate) fn of(&self, worker: &str) -> io::Result<u32> {
         let mut record = self.record();
         if let Some(number) = record.number_of(worker) {
@@ -146,18 +149,19 @@ impl UserIds {
         }
         let mut with = record.clone();
         let number = with.give(worker)?;
-        // On record before it is used, so that it is never given twice.
+        // Save the ID before it is used, so that it is never assigned twice.
         record::write(&self.file, &with)?;
         *record = with;
         Ok(number)
     }
 
-    /// The number of an earlier range that a worker still has.
+    /// Returns the worker's ID if it is from an earlier range.
     pub(crate) fn held(&self, worker: &str) -> Option<u32> {
         self.record().held.get(worker).copied()
     }
 
-    /// Gives a worker a number of the range that the agent has now. Only when nothing of the one that it had can be left.
+    /// Replaces a worker's ID from an earlier range with one from the current range. Call this only when nothing owned
+    /// by the old ID can remain.
     pub(crate) fn renew(&self, worker: &str) -> io::Result<()> {
         let mut record = self.record();
         let mut with = record.clone();
@@ -169,7 +173,7 @@ impl UserIds {
         Ok(())
     }
 
-    /// A number of the range that no worker has.
+    /// Returns an ID in the range that is never assigned to a worker.
     pub(crate) fn spare(&self) -> u32 {
         self.record().span.first
     }
@@ -180,7 +184,7 @@ impl UserIds {
 }
 
 impl Record {
-    /// The same workers with the numbers that they have, for an agent that has another range.
+    /// Switches to a new range. All workers keep their current IDs for now.
     fn moved_to(self, span: IdRange) -> Self {
         let mut held = self.held;
         let given = self.given.into_iter().filter(|(_, place)| *place < self.span.count);
@@ -196,7 +200,8 @@ impl Record {
     fn give(&mut self, worker: &str) -> io::Result<u32> {
         let taken: BTreeSet<u32> = self.given.values().copied().collect();
         let held: BTreeSet<u32> = self.held.values().copied().collect();
-        // The first of the range is the trial's. Agents in containers may have the same range and not know it.
+        // The first ID is reserved for containment tests. Start at a pseudo-random offset, because agents in containers
+        // may unknowingly share a range.
         let (places, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
         let mut places = (0..places).map(|next| 1 + (begin % places + next) % places);
         let place = places.find(|place| !taken.contains(place) && !held.contains(&(self.span.first + place)));
@@ -206,14 +211,16 @@ impl Record {
     }
 }
 
-/// The number that a worker has on record, whoever may have the range meanwhile.
+/// Returns the user ID recorded for a worker, even if the range has since been claimed by someone else.
 pub(super) fn recorded(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
     let record = record::read::<Record>(&state.join("users.json"))?.filter(|record| record.instance == instance);
     Ok(record.and_then(|record| record.number_of(worker)))
 }
 
-/// The folder where the agents of a host tell each other, locked; in its place one of the agent's own where that cannot be
-/// written, as in a hardened unit or an image. Other agents do not see the claim then.
+/// Locks the shared claims directory and returns its path and the lock.
+///
+/// If it is not writable, as in a hardened systemd unit or a container image, a directory below `state` is used
+/// instead. Other agents then cannot see the claim.
 pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, Unsupported};
     let claims = match lock_in(shared) {
@@ -225,7 +232,7 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
     Ok((claims, lock))
 }
 
-/// Opens and locks a folder of claims.
+/// Creates a claims directory if needed, and locks it.
 fn lock_in(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
     let lock = record::private(&claims.join("lock"))?;
@@ -233,7 +240,7 @@ fn lock_in(claims: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Other agents' ranges, and those of fresh roots; claims that hold no more are removed.
+/// Returns the ranges claimed by other agents and by fresh roots. Deletes stale claims.
 pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
@@ -244,12 +251,12 @@ pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>
         match record::read::<Claim>(&path) {
             Ok(Some(claim)) if claim.instance == instance => {}
             Ok(Some(claim)) if claim.holds(first) => found.push(claim.span(first).range()),
-            // Whoever removes an agent removes its claim without the lock.
+            // The claim may already be gone, because removing an agent deletes its claim without taking the lock.
             Ok(_) => match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             },
-            // One that cannot be read counts as held.
+            // Treat a claim that cannot be read as valid.
             Err(_) => found.push(IdRange::from(first).range()),
         }
     }
@@ -261,7 +268,7 @@ impl Claim {
         IdRange { first, count: self.count }
     }
 
-    /// Whether the agent's own record says the same; one that cannot be read may.
+    /// Returns `true` if the claiming agent's record still uses this range, or cannot be read.
     fn holds(&self, first: u32) -> bool {
         match record::read::<Record>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {
@@ -274,7 +281,7 @@ impl Claim {
     }
 }
 
-/// Gives the range back, for tests that leave nothing behind.
+/// Lets tests release their range so that they leave nothing behind.
 #[cfg(test)]
 impl UserIds {
     pub(crate) fn disclaim(&self) {
@@ -322,16 +329,16 @@ mod tests {
         let first = span.first;
         assert!(span.is_packable());
         assert_eq!(place.claim("one", None, &[]).unwrap().spare(), first, "it keeps its range");
-        // Configured onto the other's, also in part.
+        // A configured range must not overlap the other agent's range, even partially.
         for clash in [first, first + 1, first - 1] {
             assert!(place.claim("two", Some(clash), &[]).is_err(), "{clash}");
         }
         assert!(place.claim("two", Some(first + span.count), &[]).is_ok());
-        // An agent that is no more holds nothing.
+        // An agent whose state directory is gone loses its claim.
         fs::remove_dir_all(place.folder.path().join("one")).unwrap();
         fs::remove_dir_all(place.folder.path().join("two")).unwrap();
         assert_eq!(place.claim("three", Some(first), &[]).unwrap().spare(), first);
-        // The one that comes back under that name takes another.
+        // A new agent with the old name gets a different range.
         assert_ne!(place.claim("one", None, &[]).unwrap().spare(), first);
     }
 
@@ -381,10 +388,10 @@ mod tests {
         for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(number)))] {
             let users = place.claim_on(&IdSpace::of_node(pods), "one", None).unwrap();
             assert!(users.spare() >= 0x7000_0000, "{}: pods will have that", users.spare());
-            // What its job left is still known by it, unless a pod has it by now.
+            // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
             assert_eq!(users.of(worker).unwrap() == number, keeps);
         }
-        // An operator knows better.
+        // An explicitly configured range is respected.
         assert_eq!(place.claim_on(&IdSpace::of_node(&[]), "two", Some(200_000)).unwrap().spare(), 200_000);
     }
 
@@ -415,7 +422,7 @@ mod tests {
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
             assert!(c < 1 << 21 && users.spare() < 1 << 21, "{c}");
         }
-        // Another agent leaves all of the old range alone as long as a worker has a number in it.
+        // The whole old range stays claimed while any worker has an ID in it.
         assert!(place.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
         let users = place.claim("one", None, &[]).unwrap();
         for worker in ["pools/ci/workers/a", "pools/ci/workers/b"] {

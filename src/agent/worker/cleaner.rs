@@ -1,9 +1,7 @@
-//! What carries out a cleaning run that was assigned: the plan's steps on this host.
+//! Runs assigned cleaning runs on this host, and owns the background tasks that go with them.
 //!
-//! An operator who has resumed the worker has looked at it: what was declared, named and counted until then is over
-//! before the steps begin.
-//!
-//! Never here: the steps, see `cleanup`; whether the run is still wanted, see `state`.
+//! When an operator resumes a worker, its earlier declarations, reported leftovers and out-of-memory kills are cleared
+//! before the steps start. The steps themselves are in `cleanup`.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,10 +25,11 @@ use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
 use crate::{cleanup, folders, supervisor};
 
-/// What carries out a run.
+/// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
-    /// Carries out the run's plan for the worker. Resolves only when everything it started has ended, also after
-    /// `cancel`; none when there is no receipt.
+    /// Runs the assigned plan for the worker. Resolves to the receipt, or to `None` if the run ended without one.
+    ///
+    /// The future resolves only when everything that it started has ended, even after `cancel` is cancelled.
     fn clean(
         &self,
         worker: &str,
@@ -38,43 +37,44 @@ pub trait Cleaner: Send + Sync + 'static {
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>>;
 
-    /// The registry has accepted the run's receipt: the worker was clean and healthy.
+    /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
-    /// The worker was on offer or leased at this token, so the receipt before was accepted, also if no answer has said so.
+    /// Called when the worker is seen available or leased at this token. That implies that the previous receipt was
+    /// accepted, even if no response said so.
     fn passed(&self, _worker: &str, _token: u64) {}
 
-    /// The worker is never leased again.
+    /// Called when the worker has been retired and will never be leased again.
     fn retired(&self, _worker: &str) {}
 
-    /// The fresh root of the worker's job, whose pool has these settings.
+    /// Returns the specification of the fresh root for the worker's job, given its pool's root settings.
     fn root(&self, _worker: &str, _settings: &v1::RootSettings) -> io::Result<RootSpec> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// The workers whose last receipt names another fresh root than the host has.
+    /// Returns the workers whose last receipt names a different fresh root template than the host now has.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// The cause of a run that an operator asked for.
+/// The cause of a cleaning run that starts because an operator resumed the worker.
 const RESUMED: &str = "RESUMED";
 
-/// Carries out cleaning plans on this host.
+/// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
-    /// Has what was set aside deleted.
+    /// Wakes the background task that deletes set-aside files.
     deletes: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
     templates: Arc<Templates>,
-    /// The highest token at which each worker was on offer or leased.
+    /// The highest token at which each worker was available or leased.
     passed: Mutex<HashMap<String, u64>>,
 }
 
 impl HostCleaner {
-    /// One with tasks beside it, among `tasks`, that until `stop` delete what cleaning has set aside, and look after caches and
-    /// templates.
+    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete set-aside files and maintain caches
+    /// and templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletes = Arc::new(Notify::new());
         tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
@@ -103,7 +103,7 @@ impl Cleaner for HostCleaner {
             if resumed {
                 cleanup::forget_declared(&roots);
             }
-            // A plan that only stops the job does not say whether the pool has a root.
+            // A plan that only stops the job does not show whether the pool uses fresh roots.
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.want(roots.pool(), plan.generation, plan.root.as_ref());
             }
@@ -119,7 +119,8 @@ impl Cleaner for HostCleaner {
                         "cannot save what the operator has accepted: it will count as residue again"
                     );
                 }
-                // The files of a job were left for a person to look at: it was reported broken, or held.
+                // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
+                // be trusted.
                 let had_job = |epoch: &u64| supervisor::is_prepared(&looked.lease(*epoch)).unwrap_or(true);
                 let was_left = resumed && looked.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
                 if was_left && let Err(error) = folders::caches::drop_all(&looked) {
@@ -192,12 +193,13 @@ fn kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
     receipt.measures.as_ref().map(of).unwrap_or_default()
 }
 
-/// Whether every step was done, on a worker that no job has declared unfit.
+/// Returns `true` if every step succeeded and no job has declared the worker unfit.
 fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }
 
-/// Begins the root of a clean worker's next job, if its pool has roots made ahead.
+/// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
+/// demand.
 fn make_root_ahead(
     templates: &Arc<Templates>,
     plan: &v1::CleaningPlan,

@@ -1,22 +1,23 @@
-//! ExecutionService: a lease's holder starts commands here and attaches to them, also again and from elsewhere.
+//! The gRPC `ExecutionService`, through which a lease holder starts commands and attaches to them, possibly again from
+//! another client.
 //!
-//! Each runs under a supervisor of its own, and its output, input and exit status are files in the lease's folder, so
-//! this service keeps nothing: it checks who asks, and moves bytes between those files and the caller.
+//! Each command runs under its own supervisor, and its input, output and exit status are files in the lease's
+//! directory. The service is therefore stateless. It authorizes the caller and moves bytes between the caller and those
+//! files.
 //!
 //! ```text
-//!   epoch = the open lease's ──> secret's SHA-256 matches? ──> served
-//!   epoch below what was seen ─> STALE_LEASE, naming what is newer
-//!   epoch above what was seen ─> wait (at most 5 s) for the watch to show it
-//!                                └─ still not: a linearizable GetLease; same epoch there: UNAVAILABLE (the watch is
-//!                                   behind), another: STALE_LEASE. Neither refused nor believed unread.
+//!   epoch of the open lease ─────> does the secret's SHA-256 match? ──> served
+//!   epoch below the latest seen ─> STALE_LEASE, naming the newer token
+//!   epoch above the latest seen ─> wait up to 5 s for the watch to deliver it
+//!                                  └─ then ask with a linearizable GetLease. Same epoch: UNAVAILABLE (the watch is
+//!                                     behind). Different epoch: STALE_LEASE.
 //! ```
 //!
-//! Invariants
-//! * A job is started only after its worker's state machine admitted it and that is synced, and only while the lease is
-//!   open.
-//! * Nothing is answered or done under a secret that neither matches the lease's hash nor is that of a visit, see `visits`.
+//! # Invariants
 //!
-//! Never here: deciding whether a worker may serve, see `state`; processes, see `supervisor`.
+//! * A job starts only while its lease is open, and only after the worker's state machine has admitted it and synced
+//!   that to disk.
+//! * A request is served only if its secret matches the lease's hash or belongs to a visit (see `visits`).
 
 use std::io;
 use std::sync::Arc;
@@ -64,55 +65,59 @@ use output::send_output;
 use refusal::{failed, refused};
 use visits::{Visit, Visits};
 
-/// Bounds of executions.
+/// Limits on executions.
 mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// Commands with an id under one lease: each search for the lease's processes reads a record of every one.
+    /// The maximum number of named executions per lease. Every search for the lease's processes reads one record per
+    /// execution.
     pub(super) const EXECUTIONS: usize = 10_000;
-    /// Bytes of an id.
+    /// The maximum length of an execution ID, in bytes.
     pub(super) const ID: usize = 64;
-    /// Rows and columns of a terminal, as the kernel has them.
+    /// The valid range for a terminal's rows and columns, which the kernel stores in 16 bits.
     pub(super) const TERMINAL: RangeInclusive<u32> = 1..=65_535;
-    /// A supervisor ends this soon after the last process of its job.
+    /// How long a supervisor may take to exit after the last process of its job.
     pub(super) const ENDING: Duration = Duration::from_secs(1);
-    /// Parts on their way to a slow reader; the rest waits in the files.
+    /// The number of output messages buffered for a slow reader. Further output stays in the files.
     pub(super) const PARTS: usize = 4;
-    /// Bytes of a command with its environment: what the system takes is about 2 MiB.
+    /// The maximum size of a command and its environment, in bytes. The operating system's limit is about 2 MiB.
     pub(super) const COMMAND: usize = 1 << 20;
-    /// Bytes of a path, as the kernel has them.
+    /// The maximum length of a path in bytes, which is the kernel's limit.
     pub(super) const PATH: usize = 4096;
-    /// Bytes of one piece of input.
+    /// The maximum size of one chunk of input, in bytes.
     pub(super) const INPUT: usize = 1 << 20;
 }
 
-/// The service.
+/// The implementation of the agent's execution and output services.
 #[derive(Clone)]
 pub struct Executions {
-    /// The workers.
+    /// The agent's workers.
     pub workers: Arc<Workers>,
-    /// Where leases' folders are.
+    /// The host, which locates the lease directories.
     pub host: Arc<Host>,
-    /// This host's boot id.
+    /// The host's current boot ID.
     pub boot_id: String,
-    /// No new job is started any more.
+    /// Cancelled when the agent stops accepting new jobs.
     pub closing: CancellationToken,
-    /// Ends open attachments when the agent stops.
+    /// Cancelled when the agent stops, which ends all open output streams.
     pub stop: CancellationToken,
-    /// Those that are in use.
+    /// The visits that are currently in use.
     pub visits: Arc<Visits>,
 }
 
-/// A command that the caller may reach.
+/// An execution that the caller is authorized to access.
 struct Reached {
     execution: LeasePaths,
-    /// None for the lease's holder.
+    /// The visit that authorizes the caller, or `None` if the caller holds the lease.
     visit: Option<Arc<Visit>>,
 }
 
-/// Whether the job begun under the facts' epoch is gone: its boot or its folder is, or its supervisor without a record.
-/// A job that was never begun, runs, or ended with a recorded status, is not. Commands with ids are gone with their boot.
+/// Returns `true` if the lease's job was started and has been lost.
+///
+/// A job is lost if the host rebooted, its directory is gone, or its supervisor died without recording an exit status.
+/// A job that never started, is running or has a recorded status is not lost. Named executions count as lost after a
+/// reboot.
 pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<bool> {
     let begun = facts.executions.as_ref().filter(|begun| begun.epoch == lease.epoch());
     if begun.is_some_and(|begun| begun.boot_id != boot_id) {
@@ -122,7 +127,7 @@ pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<
     Ok(match supervisor::execution_state(lease)? {
         ExecutionState::Running { .. } | ExecutionState::Ended(_) => false,
         ExecutionState::Lost { .. } => true,
-        // The folder is made before the fact is written, so its absence means that it was taken away.
+        // The directory is created before the job is recorded, so if it is missing, something has removed it.
         ExecutionState::None => job.boot_id != boot_id || !lease.folder().is_dir(),
     })
 }
@@ -134,16 +139,18 @@ impl Executions {
         self.workers.handle(&proof.worker).ok_or_else(absent)
     }
 
-    /// The lease, where the execution with this id is meant.
+    /// Returns the paths of an execution, or of the lease's main command if `id` is `None`.
     fn lease(&self, worker: &str, epoch: u64, id: Option<&str>) -> Result<LeasePaths, Status> {
         let roots = self.host.roots(worker).map_err(|error| failed(&error))?;
         Ok(roots.lease(epoch).execution(id))
     }
 
-    /// Goes on with what the agent process before has left: leases that it had taken over, and visitors that nobody watches.
+    /// Recovers after an agent restart: ends visitors' commands, which nobody monitors any more, and resumes managing
+    /// detached jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
-            // A worker whose folder cannot be read has nothing to go on with, and its cleaning says so.
+            // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the
+            // problem.
             let Ok(roots) = self.host.roots(&handle.name) else { continue };
             for epoch in roots.epochs().unwrap_or_default() {
                 self.end_commands(&handle.name, epoch, supervisor::commands::VISITOR).await;
@@ -152,7 +159,7 @@ impl Executions {
         }
     }
 
-    /// The command that is meant, if the caller is the holder of this lease or a visitor.
+    /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
     async fn reach(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
         let visit = self.visit(proof).await?;
         let of_visitor = match &visit {
@@ -162,7 +169,7 @@ impl Executions {
         Ok(Reached { execution: self.lease(&proof.worker, proof.epoch, of_visitor.as_deref().or(id))?, visit })
     }
 
-    /// A command of the lease that is open now.
+    /// Authorizes access to an execution of the lease that is currently open.
     async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, Reached), Status> {
         let handle = self.handle(subject.proof)?;
         let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
@@ -173,7 +180,7 @@ impl Executions {
         Ok((handle, assigned, reached))
     }
 
-    /// The same, which must have been started.
+    /// Like [`Self::open`], but also requires that the execution has been started.
     async fn running(&self, subject: Subject<'_>) -> Result<LeasePaths, Status> {
         let (.., Reached { execution, .. }) = self.open(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
@@ -182,7 +189,7 @@ impl Executions {
         Ok(execution)
     }
 
-    /// A command of the lease that is open, or that was open last: what its job left may still be read.
+    /// Authorizes reading an execution of the open lease or of the most recent one, whose output may still exist.
     async fn readable(&self, subject: Subject<'_>) -> Result<Reached, Status> {
         let handle = self.handle(subject.proof)?;
         let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
@@ -193,7 +200,7 @@ impl Executions {
         self.reach(subject, &assigned).await
     }
 
-    /// Asks the worker's state machine for a command that is to be started; the caller has the worker's gate.
+    /// Asks the worker's state machine whether a command may start. The caller must hold the worker's gate.
     async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
         let (epoch, boot_id) = (lease.epoch(), self.boot_id.clone());
         let facts = handle.status().borrow().facts.clone();
@@ -201,11 +208,11 @@ impl Executions {
             if job_lost(&facts, lease, &boot_id).map_err(|error| failed(&error))? {
                 return Ok(JobVerdict::Interrupted);
             }
-            // Made before the fact that a job was begun, so that a missing folder means a lost one.
+            // Create the directory before recording the job, so that a missing directory always means a lost job.
             std::fs::create_dir_all(lease.folder()).map_err(|error| failed(&error))?;
             return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
         }
-        // One may look after a job whose supervisor was killed, but not after one that went with the host.
+        // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
         if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
             return Ok(JobVerdict::Interrupted);
         }
@@ -221,14 +228,14 @@ impl Executions {
         Ok(handle.admit_execution(epoch, boot_id).await)
     }
 
-    /// Starts a command in a task of its own: a caller that breaks off must not leave a job half started.
+    /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
     fn start_apart(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
         let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
         Box::pin(async move { starting.await.map_err(|error| failed(&io::Error::other(error)))? })
     }
 
-    /// Starts a command, if the worker's state machine admits it and it has not been started.
+    /// Starts a command if the worker's state machine admits it, unless it has already been started.
     async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
         let Subject { proof, id } = check::execute(&request)?;
         let (proof, id) = (proof.clone(), id.map(str::to_owned));
@@ -239,7 +246,8 @@ impl Executions {
         let (handle, assigned, Reached { execution: lease, visit }) = self.open(subject).await?;
         let digest = digest(&request);
         let _gate = handle.gate().await;
-        // An agent that ends its jobs waits for those that are being started by then, and looks for no later ones.
+        // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
+        // later one.
         if self.closing.is_cancelled() {
             return Err(refusal::stopping());
         }
@@ -247,7 +255,8 @@ impl Executions {
             return Err(visits::ended());
         }
         match self.admit(handle, &lease, &digest).await? {
-            // Begun is not yet started, if the agent died between the two; starting twice is the supervisor's to prevent.
+            // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
+            // double start.
             JobVerdict::Admitted | JobVerdict::Begun => {}
             JobVerdict::Another => return Err(exists(&proof, id.as_deref())),
             JobVerdict::Interrupted => return Err(interrupted(&proof)),
@@ -338,7 +347,7 @@ impl ExecutionService for Executions {
                 Ok(None) => Err(not_found(&proof)),
                 Err(status) => Err(status),
             };
-            // A reader that has gone needs no end.
+            // Sending fails only if the reader has disconnected.
             let _ = parts.send(last).await;
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -348,7 +357,7 @@ impl ExecutionService for Executions {
         let request = Arc::new(request.into_inner());
         let (until, mut look) = (Instant::now() + input::PATIENCE, input::LOOK_FIRST);
         loop {
-            // The lease may end while the job is waited for.
+            // Authorize on every iteration, because the lease may end while the call waits for the job to read.
             let subject = check::input(&request)?;
             let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
             let offered = Arc::clone(&request);
@@ -359,7 +368,7 @@ impl ExecutionService for Executions {
             }
             tokio::select! {
                 () = tokio::time::sleep(look) => look = (look * 2).min(input::LOOK_LAST),
-                // The next agent takes it.
+                // The agent is stopping. The client can send the rest to the next agent process.
                 () = self.stop.cancelled() => return Ok(Response::new(answer)),
             }
         }
@@ -371,7 +380,7 @@ impl ExecutionService for Executions {
     ) -> Result<Response<SignalExecutionResponse>, Status> {
         let request = request.into_inner();
         let lease = self.running(check::signal(&request)?).await?;
-        // One that has ended needs no signal.
+        // Signalling a command that has already ended is not an error.
         blocking(move || {
             if request.close_stdout {
                 supervisor::close_output(&lease, Stream::Stdout)?;
@@ -406,7 +415,7 @@ impl ExecutionService for Executions {
             Ok((stdout, supervisor::output_len(&lease, Stream::Stderr)?))
         };
         let (stdout, stderr) = blocking(lengths).await?;
-        // What was there at the end counts also where it was removed since.
+        // Report the final lengths even if the output has since been removed.
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {
             running: exit.is_none(),
@@ -442,7 +451,7 @@ impl ExecutionService for Executions {
             }
             let execution = lease.clone();
             let removed = blocking(move || supervisor::remove_output(&execution)).await?;
-            // The end is told a moment before the supervisor's own.
+            // The exit status is recorded just before the supervisor exits, so wait briefly for the supervisor.
             if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= until {
                 return Ok(Response::new(RemoveOutputResponse { removed }));
             }
@@ -451,7 +460,7 @@ impl ExecutionService for Executions {
     }
 }
 
-/// The words of what is to be done, and who does it; none for the command itself.
+/// Returns the arguments for a request and the helper that handles them, or `None` if the command is executed directly.
 fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     let texts = |words: &[Vec<u8>]| words.iter().map(|word| transfer::to_text(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
@@ -467,7 +476,7 @@ fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     }
 }
 
-/// A size that was found to be within its bounds.
+/// Converts a terminal size that has already been validated.
 fn terminal_size(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     let fit = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     TerminalSize { rows: fit(size.rows), columns: fit(size.columns) }
@@ -478,7 +487,7 @@ async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
     blocking(move || supervisor::execution_state(&lease)).await
 }
 
-/// Work on files, away from the threads that serve.
+/// Runs blocking file I/O on a separate thread, and converts its error to a gRPC status.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
@@ -502,7 +511,7 @@ fn prove(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
     Err(refused(Code::PermissionDenied, "WRONG_SECRET", words, &[("worker", &proof.worker)]))
 }
 
-/// A digest of a request without its proof: the same request again has the same one.
+/// Returns a digest of a request, excluding its lease proof, so that a retry of the same request can be recognized.
 fn digest(request: &ExecuteRequest) -> String {
     let mut hash = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {
@@ -513,7 +522,7 @@ fn digest(request: &ExecuteRequest) -> String {
     part(&(request.command.len() as u64).to_le_bytes());
     request.command.iter().for_each(|word| part(word.as_bytes()));
     let sorted: std::collections::BTreeMap<_, _> = request.env.iter().collect();
-    // Whoever comes back to a terminal may have one of another kind and size.
+    // Ignore `TERM`, because a client may reattach from a different kind of terminal.
     for (name, value) in sorted.into_iter().filter(|(name, _)| request.terminal.is_none() || name.as_str() != "TERM") {
         part(name.as_bytes());
         part(value.as_bytes());

@@ -1,6 +1,4 @@
-//! What is wrong with a request by itself: all of it, before anything is looked up.
-//!
-//! Never here: whether the lease is the caller's, see `grant`.
+//! Validates the fields of execution requests before any state is consulted, and reports all violations at once.
 
 use remuda_wire::agent::v1::{
     ExecuteRequest, LeaseProof, NamedExecution, SignalExecutionRequest, TerminalSize, WriteInputRequest,
@@ -17,19 +15,19 @@ use crate::transfer::is_below;
 
 const SIGPIPE: i32 = rustix::process::Signal::PIPE.as_raw();
 
-/// What was found so far: fields with what is wrong with them.
+/// The invalid fields found so far, each with a description of the problem.
 type FieldViolations = Vec<(&'static str, String)>;
 
-/// The command that a request is about.
+/// The execution that a request refers to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Subject<'a> {
-    /// The proof of holding its lease.
+    /// The caller's proof that it holds the lease.
     pub(super) proof: &'a LeaseProof,
-    /// Its id; none for the lease's own command.
+    /// The execution's ID, or `None` for the lease's main command.
     pub(super) id: Option<&'a str>,
 }
 
-/// A request that names nothing but a command, or whose other fields may have any value.
+/// Validates a request in which only the reference to the execution needs checking.
 pub(super) fn subject<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
@@ -37,12 +35,12 @@ pub(super) fn subject<'a>(
     finish(lease, execution, FieldViolations::new())
 }
 
-/// The same of a request that is only for commands with an id.
+/// Validates a request that must refer to a named execution and has no other fields to check.
 pub(super) fn named(execution: Option<&NamedExecution>) -> Result<Subject<'_>, Status> {
     finish_named(execution, FieldViolations::new())
 }
 
-/// Another size of a terminal.
+/// Validates a request to resize a terminal.
 pub(super) fn resize(execution: Option<&NamedExecution>, size: Option<TerminalSize>) -> Result<Subject<'_>, Status> {
     let mut wrong = FieldViolations::new();
     match size {
@@ -58,7 +56,7 @@ fn judge_size(size: TerminalSize, fields: [&'static str; 2], wrong: &mut FieldVi
     wrong.extend(bad.map(|(field, _)| (field, "must be from 1 to 65535".to_owned())));
 }
 
-/// The start of a job.
+/// Validates a request to start a command.
 pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
     let mut wrong = FieldViolations::new();
     if request.command.first().is_none_or(String::is_empty) {
@@ -105,7 +103,7 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
     finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
 }
 
-/// What is to be done in place of running the command.
+/// Validates the `command_bytes` and `copy` fields, which replace the plain command.
 fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
     let is_bad = |word: &Vec<u8>| word.contains(&0);
     if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
@@ -136,7 +134,7 @@ fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
     }
 }
 
-/// A piece of input.
+/// Validates a request to write input.
 pub(super) fn input(request: &WriteInputRequest) -> Result<Subject<'_>, Status> {
     let mut wrong = FieldViolations::new();
     if request.data.len() > limits::INPUT {
@@ -145,7 +143,7 @@ pub(super) fn input(request: &WriteInputRequest) -> Result<Subject<'_>, Status> 
     finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
 }
 
-/// A signal.
+/// Validates a request to send a signal.
 pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, Status> {
     let mut wrong = FieldViolations::new();
     if !supervisor::is_signal(request.signal) {
@@ -157,7 +155,8 @@ pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, St
     finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
 }
 
-/// The command, where neither its name nor anything else is wrong.
+/// Validates the reference to the execution. Returns it if there are no violations, including those already in
+/// `violations`.
 fn finish<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
@@ -191,7 +190,7 @@ fn finish_named(execution: Option<&NamedExecution>, mut wrong: FieldViolations) 
     subject.filter(|_| wrong.is_empty()).ok_or_else(|| invalid(&wrong))
 }
 
-/// Whether this can be an id, and so the name of a folder.
+/// Returns `true` if `id` is a valid execution ID, which is also safe to use as a directory name.
 fn is_id(id: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     id.len() <= limits::ID && id.bytes().all(is_plain) && id.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -1,8 +1,8 @@
-//! Detached jobs: the agent does what their holder would. It renews the lease, has the results kept, and returns the worker.
+//! Manages detached jobs. The agent acts as their lease holder: it renews the lease, collects the results and returns
+//! the worker.
 //!
-//! The lease's secret is in the lease's folder for that, so the next agent process goes on, and it goes with that folder.
-//!
-//! Never here: how long output and results are kept; see `host::archive`.
+//! The lease's secret is saved in the lease's directory so that a restarted agent can continue, and is deleted with
+//! that directory.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -23,31 +23,33 @@ use crate::worker::link::{BACKOFF, duration};
 mod limits {
     use std::time::Duration;
 
-    /// How long the lease outlasts an agent that is away.
+    /// The time to live requested for the lease, which is how long it survives while the agent is down.
     pub(super) const TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
-    /// Between two renewals, at least and at most.
+    /// The minimum and maximum interval between two renewals.
     pub(super) const RENEW: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-    /// For a command whose start was cut off: its caller tries again.
+    /// How long to wait for the client to retry a command whose start was interrupted.
     pub(super) const START: Duration = Duration::from_secs(60);
-    /// For a program to be executed, once its supervisor runs.
+    /// How long to wait for the program to be executed after its supervisor has started.
     pub(super) const SPAWN: Duration = Duration::from_secs(5);
-    /// Between two looks at a job that runs. Its output is of no interest here, and may change all the time.
+    /// The minimum interval between two checks of a running job. Without it, every write of output would trigger a
+    /// check.
     pub(super) const LOOK: Duration = Duration::from_millis(50);
 }
 
 impl Executions {
-    /// Takes a lease over, unless that has been done. The caller has the worker's gate.
+    /// Starts to manage the lease of a detached job, unless the agent already does. The caller must hold the worker's
+    /// gate.
     pub(super) fn take_over(&self, lease: &LeasePaths, order: DetachedJob) -> io::Result<()> {
         let file = lease.folder().join(DETACHED);
         if !file.try_exists()? {
-            // After a power cut the job is lost, and its lease ends by itself.
+            // No sync is needed. After a power failure the job is lost and its lease expires.
             record::write_unsynced(&file, &order)?;
             self.hold(lease.clone(), order);
         }
         Ok(())
     }
 
-    /// Goes on with a lease that an earlier agent process has taken over, if one has.
+    /// Resumes managing the lease if an earlier agent process recorded it as detached.
     pub(super) fn take_up(&self, lease: &LeasePaths) {
         if let Some(order) = DetachedJob::read(lease) {
             self.hold(lease.clone(), order);
@@ -85,7 +87,8 @@ impl Executions {
         }
     }
 
-    /// Renews until that is refused. True: the job is lost, and the worker is still to be returned.
+    /// Renews the lease until a renewal is refused. Returns `true` if the job was lost and the worker must still be
+    /// returned.
     async fn renew(&self, proof: &LeaseProof) -> bool {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
         let request = RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::TTL) }] };
@@ -100,16 +103,17 @@ impl Executions {
         }
     }
 
-    /// Ends what the job left running in the background, and has the job's user copy the results into output of its own.
+    /// Ends the job's background processes, and runs a command as the job's user that copies the result files to its
+    /// output.
     async fn keep_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
         let execution = lease.execution(Some(RESULTS));
         if execution_state(&execution).await.is_ok_and(|state| state != ExecutionState::None) {
-            // An earlier agent process has started the copy.
+            // An earlier agent process has already started the copy.
             end_of(&execution).await;
             return;
         }
         let open = self.handle(proof).ok().and_then(|handle| handle.status().borrow().lease.clone());
-        // If the lease has ended or the agent is stopping, the processes have had their SIGTERM already.
+        // If the lease has ended or the agent is stopping, the processes have already received SIGTERM.
         if let Some(open) = open.filter(|open| open.epoch == proof.epoch && !self.closing.is_cancelled()) {
             cleanup::results::end_job(lease, Duration::from_millis(open.stop_grace), &self.stop).await;
         }
@@ -136,7 +140,8 @@ impl Executions {
     }
 }
 
-/// Waits until a command runs or has failed to: its caller is about to go, and is to learn of a program that is not there.
+/// Waits until a command has been executed or has failed to start, so that the client learns about a missing program
+/// before it detaches.
 pub(super) async fn until_spawned(execution: &LeasePaths) {
     let began = Instant::now();
     while began.elapsed() < limits::SPAWN
@@ -147,7 +152,7 @@ pub(super) async fn until_spawned(execution: &LeasePaths) {
     }
 }
 
-/// How a command has ended; none if that will never be known.
+/// Waits for a command to end and returns its exit status, or `None` if it was lost or never started.
 async fn end_of(execution: &LeasePaths) -> Option<Exit> {
     let (changes, began) = (Changes::of(execution), Instant::now());
     loop {
