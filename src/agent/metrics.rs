@@ -89,7 +89,7 @@ impl Metrics {
             registry.register("runs_at_work", "Cleaning runs in progress", metrics.running.clone());
             let about = "Time since a heartbeat was last answered; 0 before the first answer";
             registry.register_with_unit("heartbeat_age", about, Unit::Seconds, metrics.heartbeat_age.clone());
-            let about = "Log lines that were lost because standard error did not take them in time";
+            let about = "Log lines dropped because standard error could not be written fast enough";
             registry.register("log_lines_lost", about, metrics.log_lines_lost.clone());
         }
         Arc::new(metrics)
@@ -263,6 +263,6 @@ mod tests {
     #[test]
     fn the_catalogue_has_all_that_is_registered() {
         let registered = format!("{:?}", Metrics::new().registry.lock()).matches("Descriptor {").count();
-        assert_eq!(Metrics::catalogue().matches("# TYPE ").count(), registered, "begin a series of each new family");
+        assert_eq!(Metrics::catalogue().matches("# TYPE ").count(), registered, "create a series for each new family in `catalogue`");
     }
 }

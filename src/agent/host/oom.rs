@@ -216,7 +216,7 @@ fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
             return Ok((count, log));
         }
     }
-    Err(io::Error::other("processes are killed all the time"))
+    Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
 fn counts_in_groups(roots: &Roots) -> bool {

@@ -71,7 +71,7 @@ impl LeasePaths {
             match self.same_for_all() {
                 Ok(same) => ends.extend(same),
                 Err(error) => SAID.call_once(|| {
-                    tracing::warn!(%error, "each job has other paths: compilers' caches do not hit");
+                    tracing::warn!(%error, "cannot give jobs fixed paths, so compiler caches will miss");
                 }),
             }
         }
@@ -87,7 +87,7 @@ impl LeasePaths {
             }
             (Err(error), _) | (_, Err(error)) => {
                 let worker = self.roots.worker();
-                tracing::warn!(worker, %error, "no short paths for a job: programs in it may fail to make sockets");
+                tracing::warn!(worker, %error, "cannot create short paths for a job; its programs may fail to create Unix sockets");
             }
         }
         ShortPaths::ending(ends, self)
@@ -101,7 +101,7 @@ impl LeasePaths {
         });
         let ends = ends.collect::<io::Result<_>>()?;
         if fs::metadata(SAME_FOR_ALL)?.mode() & 0o001 == 0 {
-            let words = format!("{SAME_FOR_ALL} is closed to other users");
+            let words = format!("{SAME_FOR_ALL} is not accessible to other users");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
         }
         Ok(ends)

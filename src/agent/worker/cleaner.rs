@@ -99,7 +99,7 @@ impl Cleaner for HostCleaner {
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {
             let roots =
-                roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's folder")).ok()?;
+                roots.inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's directory")).ok()?;
             if resumed {
                 cleanup::forget_declared(&roots);
             }
@@ -116,7 +116,7 @@ impl Cleaner for HostCleaner {
                     tracing::warn!(
                         worker = looked.worker(),
                         %error,
-                        "cannot save what the operator has accepted: it will count as residue again"
+                        "cannot save the leftovers that the operator accepted; they will be reported again"
                     );
                 }
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
@@ -142,7 +142,7 @@ impl Cleaner for HostCleaner {
                 && receipt.as_ref().is_ok_and(is_clean)
                 && let Err(error) = make_root_ahead(&templates, &plan, &target)
             {
-                tracing::warn!(worker, %error, "cannot make the next job's root ahead");
+                tracing::warn!(worker, %error, "cannot prepare the next job's root in advance");
             }
             caches.request_trim(&roots, plan.cache_bytes);
             deletes.notify_one();
@@ -154,7 +154,7 @@ impl Cleaner for HostCleaner {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_ahead(&roots) {
-                tracing::warn!(worker, %error, "cannot end the root that was made ahead");
+                tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
             }
             self.deletes.notify_one();
         }

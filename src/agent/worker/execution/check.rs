@@ -82,7 +82,7 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
         wrong.push(("command", format!("must have at most {} bytes, the environment included", limits::COMMAND)));
     }
     if !request.folder.is_empty() && (request.folder.len() > limits::PATH || !is_below(request.folder.as_bytes())) {
-        wrong.push(("folder", "must be a path from the working folder on, without `..`".to_owned()));
+        wrong.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
     if let Some(detach) = &request.detach {
         if request.execution.is_some() || request.input {
@@ -91,7 +91,7 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
         let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
         if !detach.results.iter().all(is_result) || detach.results.iter().map(Vec::len).sum::<usize>() > limits::COMMAND
         {
-            wrong.push(("detach.results", "must have paths from the working folder on, without `..`".to_owned()));
+            wrong.push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
         }
     }
     if let Some(size) = request.terminal {
@@ -122,15 +122,15 @@ fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
         Some(Direction::Results(files))
             if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) =>
         {
-            wrong.push(("copy.results.paths", "must have paths from the working folder on, without `..`".to_owned()));
+            wrong.push(("copy.results.paths", "must have paths relative to the working directory, without `..`".to_owned()));
         }
         Some(Direction::Receive(_) | Direction::Project(_)) if !request.input => {
-            wrong.push(("input", "must be set, for the files to come".to_owned()));
+            wrong.push(("input", "must be set in order to receive files".to_owned()));
         }
         Some(_) => {}
     }
     if request.execution.is_none() || request.terminal.is_some() || request.merge_output {
-        wrong.push(("copy", "is only for an execution with an id, with pipes of its own".to_owned()));
+        wrong.push(("copy", "requires an execution with an id, and cannot be used with `terminal` or `merge_output`".to_owned()));
     }
 }
 
@@ -165,7 +165,7 @@ fn finish<'a>(
     match (lease, execution) {
         (None, None) => wrong.push(("lease", "must be set".to_owned())),
         (None, Some(_)) => return finish_named(execution, wrong),
-        (Some(_), Some(_)) => wrong.push(("execution", "must not be set beside `lease`".to_owned())),
+        (Some(_), Some(_)) => wrong.push(("execution", "must not be set together with `lease`".to_owned())),
         (Some(proof), None) => judge_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut wrong),
     }
     lease.filter(|_| wrong.is_empty()).map(|proof| Subject { proof, id: None }).ok_or_else(|| invalid(&wrong))
