@@ -94,7 +94,7 @@ pub(super) struct IdSpace {
 impl IdSpace {
     /// Reads the current ID mappings and assignments of this host.
     pub(super) fn look() -> io::Result<Self> {
-        let [users, groups] = ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|t| mapped(&t)));
+        let [users, groups] = ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| mapped(&text)));
         let (mut taken, mut promised) = (taken()?, Vec::new());
         if let Some(of_pods) = taken_by_pods(Path::new(PODS))? {
             taken.extend(of_pods);

@@ -102,7 +102,7 @@ impl UserIds {
             |range: &Range<u64>| ground.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range));
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
-            None => before.iter().map(|record| record.span).chain(ground.drawn(instance)).collect(),
+            None => before.iter().map(|record| record.span).chain(ground.candidate_ranges(instance)).collect(),
         };
         // The sort is stable, so the agent's current range comes first among equally good ones.
         candidates.sort_by_key(|span| (!ground.stays_free(&span.range()), !span.is_packable()));

@@ -160,7 +160,7 @@ impl Executions {
     }
 
     /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
-    async fn reach(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
+    async fn authorize(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
         let visit = self.visit(proof).await?;
         let of_visitor = match &visit {
             Some(visit) => Some(visit.id_of(id)?),
@@ -173,7 +173,7 @@ impl Executions {
     async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, Reached), Status> {
         let handle = self.handle(subject.proof)?;
         let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
-        let reached = self.reach(subject, &assigned).await?;
+        let reached = self.authorize(subject, &assigned).await?;
         if assigned.interrupted {
             return Err(interrupted(subject.proof));
         }
@@ -197,7 +197,7 @@ impl Executions {
             Some(assigned) => assigned,
             None => grant::wait(&self.workers, handle, subject.proof).await?,
         };
-        self.reach(subject, &assigned).await
+        self.authorize(subject, &assigned).await
     }
 
     /// Asks the worker's state machine whether a command may start. The caller must hold the worker's gate.
