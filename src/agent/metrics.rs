@@ -55,7 +55,7 @@ pub struct Metrics {
 }
 
 /// Creates a duration histogram whose buckets double from one millisecond to about half a minute.
-fn seconds() -> Histogram {
+fn duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 16))
 }
 
@@ -65,7 +65,7 @@ impl Metrics {
         let metrics = Metrics {
             registry: Mutex::new(Registry::with_prefix("remuda_agent")),
             runs: Family::default(),
-            steps: Family::new_with_constructor(seconds as fn() -> Histogram),
+            steps: Family::new_with_constructor(duration_histogram as fn() -> Histogram),
             probe_failures: Family::default(),
             sessions: Counter::default(),
             jobs: Counter::default(),
@@ -81,16 +81,16 @@ impl Metrics {
                 "Finished cleaning runs, by result: observed (every step had its effect), failed or cancelled",
                 metrics.runs.clone(),
             );
-            let about = "Duration of cleaning steps, by kind and outcome";
-            registry.register_with_unit("step", about, Unit::Seconds, metrics.steps.clone());
+            let help = "Duration of cleaning steps, by kind and outcome";
+            registry.register_with_unit("step", help, Unit::Seconds, metrics.steps.clone());
             registry.register("probe_failures", "Failed health probes, by type", metrics.probe_failures.clone());
             registry.register("sessions", "Sessions opened with the replicas", metrics.sessions.clone());
             registry.register("jobs", "Jobs started by this agent process", metrics.jobs.clone());
             registry.register("runs_at_work", "Cleaning runs in progress", metrics.running.clone());
-            let about = "Time since a heartbeat was last answered; 0 before the first answer";
-            registry.register_with_unit("heartbeat_age", about, Unit::Seconds, metrics.heartbeat_age.clone());
-            let about = "Log lines dropped because standard error could not be written fast enough";
-            registry.register("log_lines_lost", about, metrics.log_lines_lost.clone());
+            let help = "Time since a heartbeat was last answered; 0 before the first answer";
+            registry.register_with_unit("heartbeat_age", help, Unit::Seconds, metrics.heartbeat_age.clone());
+            let help = "Log lines dropped because standard error could not be written fast enough";
+            registry.register("log_lines_lost", help, metrics.log_lines_lost.clone());
         }
         Arc::new(metrics)
     }
@@ -142,12 +142,12 @@ impl Metrics {
         let Some(receipt) = receipt else { return };
         for (step, planned) in receipt.steps.iter().zip(&plan.steps) {
             let took = step.took.and_then(|took| Duration::try_from(took).ok()).unwrap_or_default();
-            let labels = Step { step: kind_word(planned.kind()), outcome: outcome_word(step.outcome()) };
+            let labels = Step { step: kind_label(planned.kind()), outcome: outcome_label(step.outcome()) };
             self.steps.get_or_create(&labels).observe(took.as_secs_f64());
         }
         for (probe, planned) in receipt.probes.iter().zip(&plan.probes).filter(|(probe, _)| !probe.passed) {
             tracing::warn!(probe = probe.name, detail = probe.detail, "health probe failed");
-            self.probe_failures.get_or_create(&ProbeType { r#type: probe_word(planned) }).inc();
+            self.probe_failures.get_or_create(&ProbeType { r#type: probe_label(planned) }).inc();
         }
     }
 
@@ -161,7 +161,7 @@ impl Metrics {
     }
 }
 
-fn kind_word(kind: v1::step::Kind) -> &'static str {
+fn kind_label(kind: v1::step::Kind) -> &'static str {
     match kind {
         v1::step::Kind::Stop => "stop",
         v1::step::Kind::Strays => "strays",
@@ -178,7 +178,7 @@ fn kind_word(kind: v1::step::Kind) -> &'static str {
     }
 }
 
-fn outcome_word(outcome: v1::step_result::Outcome) -> &'static str {
+fn outcome_label(outcome: v1::step_result::Outcome) -> &'static str {
     match outcome {
         v1::step_result::Outcome::Done => "done",
         v1::step_result::Outcome::TimedOut => "timed_out",
@@ -187,7 +187,7 @@ fn outcome_word(outcome: v1::step_result::Outcome) -> &'static str {
     }
 }
 
-fn probe_word(probe: &v1::Probe) -> &'static str {
+fn probe_label(probe: &v1::Probe) -> &'static str {
     match &probe.action {
         Some(v1::probe::Action::Tcp(_)) => "tcp",
         Some(v1::probe::Action::Http(_)) => "http",
@@ -224,7 +224,7 @@ pub async fn serve(
                 // The acceptor logs why it rejected the connection.
                 let Ok(connection) = door.take(stream).await else { return };
                 let service = service_fn(move |request: Request<Incoming>| {
-                    std::future::ready(Ok::<_, Infallible>(answer(&request, &metrics, &ready)))
+                    std::future::ready(Ok::<_, Infallible>(handle_request(&request, &metrics, &ready)))
                 });
                 let serving = hyper::server::conn::http1::Builder::new()
                     .timer(hyper_util::rt::TokioTimer::new())
@@ -243,7 +243,7 @@ pub async fn serve(
     Ok(bound)
 }
 
-fn answer(request: &Request<Incoming>, metrics: &Metrics, ready: &impl Fn() -> bool) -> Response<String> {
+fn handle_request(request: &Request<Incoming>, metrics: &Metrics, ready: &impl Fn() -> bool) -> Response<String> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, metrics.text()),
         "/livez" => (StatusCode::OK, "[+]agent ok\n".to_owned()),
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_catalogue_has_all_that_is_registered() {
+    fn catalogue_lists_every_registered_metric() {
         let registered = format!("{:?}", Metrics::new().registry.lock()).matches("Descriptor {").count();
         assert_eq!(Metrics::catalogue().matches("# TYPE ").count(), registered, "create a series for each new family in `catalogue`");
     }

@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags};
 
-use super::{Host, PARTS, Roots};
+use super::{Host, WORKER_SUBDIRECTORIES, Roots};
 use crate::os::mounts::Mount;
 use crate::os::{mounts, open, record};
 
@@ -25,13 +25,13 @@ impl Host {
     /// moved or covered by a mount.
     pub(crate) fn in_place(&self) -> io::Result<()> {
         // Fast path, because every step of a cleaning run calls this.
-        if open::leads_to(&self.state, self.anchor.as_fd()) {
+        if open::leads_to(&self.state, self.state_fd.as_fd()) {
             return Ok(());
         }
         let now = open(&self.state)?;
         let place =
             |directory: &OwnedFd| Ok::<_, io::Error>((open::identity(directory.as_fd())?, open::mount_of(directory.as_fd())?));
-        if place(&now)? == place(&self.anchor)? {
+        if place(&now)? == place(&self.state_fd)? {
             return Ok(());
         }
         let message =
@@ -42,13 +42,13 @@ impl Host {
     /// Records the current mounts on a directory as the operator's, unless its mounts have already been recorded.
     pub(super) fn record_operator_mounts(&self, directory: &Path) -> io::Result<()> {
         let point = mounts::shown(directory);
-        let mut given = locked(&self.given);
-        if given.contains_key(&point) {
+        let mut operator_mounts = locked(&self.operator_mounts);
+        if operator_mounts.contains_key(&point) {
             return Ok(());
         }
         let count = mounts::read()?.iter().filter(|mount| mount.point == directory).count();
-        given.insert(point, u32::try_from(count).unwrap_or(u32::MAX));
-        record::write(&self.state.join("mounted.json"), &*given)
+        operator_mounts.insert(point, u32::try_from(count).unwrap_or(u32::MAX));
+        record::write(&self.state.join("mounted.json"), &*operator_mounts)
     }
 }
 
@@ -58,23 +58,23 @@ impl Roots {
         let directory = self.folder();
         let workers = self.host.state.join("workers");
         let hides =
-            |point: &Path| point == workers || point == directory || PARTS.iter().any(|part| point == directory.join(part));
+            |point: &Path| point == workers || point == directory || WORKER_SUBDIRECTORIES.iter().any(|part| point == directory.join(part));
         let mut found = mounts::read()?;
         found.retain(|mount| hides(&mount.point));
         found.reverse();
-        Ok(mounts::beyond(found, &locked(&self.host.given)))
+        Ok(mounts::beyond(found, &locked(&self.host.operator_mounts)))
     }
 
     /// Returns `true` if the worker's directories exist, are accessible and are not covered by a mount.
     pub(crate) fn are_open(&self) -> bool {
         let directory = self.folder();
-        mounts::is_open_folder(&directory) && PARTS.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
+        mounts::is_open_folder(&directory) && WORKER_SUBDIRECTORIES.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
     }
 
     /// Restores the owner's permissions on the worker's directories where possible. Otherwise an unprivileged agent
     /// could not even list the leases.
     fn restore_permissions(&self) {
-        let parts = PARTS.iter().map(|part| self.folder().join(part));
+        let parts = WORKER_SUBDIRECTORIES.iter().map(|part| self.folder().join(part));
         for directory in std::iter::once(self.folder()).chain(parts) {
             if let Ok(handle) = open(&directory)
                 && let Ok(status) = rustix::fs::fstat(&handle)
@@ -95,8 +95,8 @@ impl Roots {
         // A job that runs as the agent's user may have removed their permissions.
         self.restore_permissions();
         let missing = |part: &&&str| !self.folder().join(part).is_dir();
-        if PARTS.iter().any(|part| missing(&part)) && self.covers()?.is_empty() {
-            for part in PARTS {
+        if WORKER_SUBDIRECTORIES.iter().any(|part| missing(&part)) && self.covers()?.is_empty() {
+            for part in WORKER_SUBDIRECTORIES {
                 fs::create_dir_all(self.folder().join(part))?;
             }
         }

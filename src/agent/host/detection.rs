@@ -52,7 +52,7 @@ impl Detection {
         launcher: &Launcher,
     ) -> io::Result<Self> {
         let mut temporary_error = None;
-        let users = match UserIds::where_possible(state, instance, switches) {
+        let users = match UserIds::claim_if_possible(state, instance, switches) {
             Ok(users) => users,
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 tracing::warn!(%error, "cannot find user ids for jobs; retrying before the next job");
@@ -130,7 +130,7 @@ impl Host {
             return Ok(());
         }
         // Run one detection at a time, because the containment test uses a fixed directory.
-        let _guard = super::covers::locked(&self.known);
+        let _guard = super::covers::locked(&self.served_workers);
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }

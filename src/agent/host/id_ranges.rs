@@ -29,23 +29,23 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 /// The size of a range that the agent picks itself. It is about four times the maximum number of workers.
-const DRAWN: u32 = 1 << 12;
+const AUTOMATIC_RANGE_SIZE: u32 = 1 << 12;
 /// The size of a range that starts at the `uids_from` setting.
-const CONFIGURED: u32 = 1 << 16;
+const CONFIGURED_RANGE_SIZE: u32 = 1 << 16;
 /// The first user ID that does not fit in the header of a ustar archive.
-const PACKABLE: u64 = 1 << 21;
+const USTAR_ID_LIMIT: u64 = 1 << 21;
 /// The zones from which ranges are picked, in order of preference.
 const ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
 /// The zone to use if IDs above 65,535 are not mapped. It lies near the top of the range that useradd assigns to
 /// regular users.
-const SMALL: Range<u32> = 45_056..57_344;
+const LOW_ZONE: Range<u32> = 45_056..57_344;
 
 /// The kubelet's directory of pods. Each pod's ID mappings are in a file in its subdirectory.
-const PODS: &str = "/var/lib/kubelet/pods";
+const KUBELET_PODS_DIR: &str = "/var/lib/kubelet/pods";
 /// The prefix of the `kubelet` user's line in /etc/subuid. If that line exists, pods get their IDs only from its range.
-const KUBELET: &str = "kubelet:";
+const KUBELET_SUBUID_PREFIX: &str = "kubelet:";
 /// The IDs that a Kubernetes node may eventually assign to pods. The range covers more pods than any node runs.
-const FOR_PODS: Range<u64> = 65_536..ZONES[2].start as u64;
+const POD_ID_RANGE: Range<u64> = 65_536..ZONES[2].start as u64;
 
 /// A contiguous range of user IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,26 +58,26 @@ pub(super) struct IdRange {
 
 /// Returns the size of a range that starts at the `uids_from` setting.
 pub(super) fn configured() -> u32 {
-    CONFIGURED
+    CONFIGURED_RANGE_SIZE
 }
 
 impl IdRange {
     /// Returns the range for a `uids_from` setting of `first`.
     pub(super) fn from(first: u32) -> Self {
-        Self { first, count: CONFIGURED }
+        Self { first, count: CONFIGURED_RANGE_SIZE }
     }
 
     pub(super) fn range(self) -> Range<u64> {
         u64::from(self.first)..u64::from(self.first) + u64::from(self.count)
     }
 
-    pub(super) fn has(self, number: u32) -> bool {
+    pub(super) fn contains(self, number: u32) -> bool {
         self.range().contains(&u64::from(number))
     }
 
     /// Returns `true` if all IDs in the range fit in the header of a ustar archive.
-    pub(super) fn is_packable(self) -> bool {
-        self.range().end <= PACKABLE
+    pub(super) fn fits_in_ustar(self) -> bool {
+        self.range().end <= USTAR_ID_LIMIT
     }
 }
 
@@ -88,19 +88,19 @@ pub(super) struct IdSpace {
     pub(super) mapped: Vec<Range<u64>>,
     pub(super) taken: Vec<Range<u64>>,
     /// The IDs that other software is expected to assign later. They are avoided if possible.
-    pub(super) promised: Vec<Range<u64>>,
+    pub(super) reserved: Vec<Range<u64>>,
 }
 
 impl IdSpace {
     /// Reads the current ID mappings and assignments of this host.
-    pub(super) fn look() -> io::Result<Self> {
+    pub(super) fn read_from_host() -> io::Result<Self> {
         let [users, groups] = ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| mapped(&text)));
-        let (mut taken, mut promised) = (taken()?, Vec::new());
-        if let Some(of_pods) = taken_by_pods(Path::new(PODS))? {
-            taken.extend(of_pods);
-            promised.extend((!read("/etc/subuid")?.lines().any(|line| line.starts_with(KUBELET))).then_some(FOR_PODS));
+        let (mut taken, mut reserved) = (taken()?, Vec::new());
+        if let Some(pod_ranges) = taken_by_pods(Path::new(KUBELET_PODS_DIR))? {
+            taken.extend(pod_ranges);
+            reserved.extend((!read("/etc/subuid")?.lines().any(|line| line.starts_with(KUBELET_SUBUID_PREFIX))).then_some(POD_ID_RANGE));
         }
-        Ok(Self { mapped: shared(&users?, &groups?), taken, promised })
+        Ok(Self { mapped: intersection(&users?, &groups?), taken, reserved })
     }
 
     /// Returns `true` if all IDs in the range exist and none is assigned.
@@ -111,21 +111,21 @@ impl IdSpace {
 
     /// Returns `true` if no other software is expected to assign IDs in the range.
     pub(super) fn stays_free(&self, range: &Range<u64>) -> bool {
-        self.promised.iter().all(|promised| disjoint(promised, range))
+        self.reserved.iter().all(|reserved| disjoint(reserved, range))
     }
 
     /// Returns the candidate ranges in order of preference.
     ///
     /// The starting point within each zone is derived from `instance`, so agents that cannot see each other's claims
     /// rarely collide.
-    pub(super) fn drawn(&self, instance: &str) -> impl Iterator<Item = IdRange> {
+    pub(super) fn candidate_ranges(&self, instance: &str) -> impl Iterator<Item = IdRange> {
         let hash = hash(instance);
-        let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ZONES[0].start + DRAWN));
-        let zones = if large { ZONES.to_vec() } else { vec![SMALL] };
+        let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ZONES[0].start + AUTOMATIC_RANGE_SIZE));
+        let zones = if large { ZONES.to_vec() } else { vec![LOW_ZONE] };
         zones.into_iter().flat_map(move |zone| {
-            let ranges = (zone.end - zone.start) / DRAWN;
+            let ranges = (zone.end - zone.start) / AUTOMATIC_RANGE_SIZE;
             (0..ranges)
-                .map(move |next| IdRange { first: zone.start + (hash % ranges + next) % ranges * DRAWN, count: DRAWN })
+                .map(move |next| IdRange { first: zone.start + (hash % ranges + next) % ranges * AUTOMATIC_RANGE_SIZE, count: AUTOMATIC_RANGE_SIZE })
         })
     }
 }
@@ -170,7 +170,7 @@ fn mapped(map: &str) -> Vec<Range<u64>> {
 }
 
 /// Returns the intersection of two lists of ranges.
-fn shared(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+fn intersection(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
     let both = |one: &Range<u64>, other: &Range<u64>| one.start.max(other.start)..one.end.min(other.end);
     let pairs = ones.iter().flat_map(|one| others.iter().map(move |other| both(one, other)));
     pairs.filter(|range| !range.is_empty()).collect()
@@ -186,7 +186,7 @@ fn taken() -> io::Result<Vec<Range<u64>>> {
     ];
     let mut found = Vec::new();
     for (file, fields, count) in files {
-        found.extend(numbers(&read(file)?, fields, count));
+        found.extend(parse_id_ranges(&read(file)?, fields, count));
     }
     Ok(found)
 }
@@ -225,12 +225,12 @@ struct HostIds {
 
 /// Parses ID ranges from a colon-separated file. `fields` are the columns with a first ID, and `count` is the column
 /// with the range's length, if any.
-fn numbers(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Range<u64>> {
+fn parse_id_ranges(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Range<u64>> {
     let line = |line: &str| {
         let parts: Vec<&str> = line.split(':').collect();
         let number = |field: usize| parts.get(field).and_then(|part| part.trim().parse::<u64>().ok());
-        let many = count.map_or(Some(1), number).unwrap_or(1);
-        let ranges = fields.iter().filter_map(|field| Some(number(*field)?..number(*field)?.saturating_add(many)));
+        let length = count.map_or(Some(1), number).unwrap_or(1);
+        let ranges = fields.iter().filter_map(|field| Some(number(*field)?..number(*field)?.saturating_add(length)));
         ranges.collect::<Vec<_>>()
     };
     text.lines().flat_map(line).collect()
@@ -240,12 +240,12 @@ fn numbers(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Range<u64>
 impl IdSpace {
     /// Returns an ID space in which every ID exists and only `taken` is assigned.
     pub(super) fn without(taken: &[Range<u64>]) -> Self {
-        Self { mapped: mapped(""), taken: taken.to_vec(), promised: Vec::new() }
+        Self { mapped: mapped(""), taken: taken.to_vec(), reserved: Vec::new() }
     }
 
     /// Returns an ID space like [`Self::without`], on a Kubernetes node.
-    pub(super) fn of_node(taken: &[Range<u64>]) -> Self {
-        Self { promised: vec![FOR_PODS], ..Self::without(taken) }
+    pub(super) fn on_kubernetes_node(taken: &[Range<u64>]) -> Self {
+        Self { reserved: vec![POD_ID_RANGE], ..Self::without(taken) }
     }
 }
 
@@ -254,21 +254,21 @@ mod tests {
     use super::*;
 
     fn host(map: &str, subuid: &str) -> IdSpace {
-        IdSpace { mapped: mapped(map), taken: numbers(subuid, &[1], Some(2)), promised: Vec::new() }
+        IdSpace { mapped: mapped(map), taken: parse_id_ranges(subuid, &[1], Some(2)), reserved: Vec::new() }
     }
 
-    fn first_free(ground: &IdSpace, instance: &str) -> IdRange {
-        ground.drawn(instance).find(|span| ground.is_free(&span.range())).expect("one is free")
+    fn first_free(id_space: &IdSpace, instance: &str) -> IdRange {
+        id_space.candidate_ranges(instance).find(|span| id_space.is_free(&span.range())).expect("one is free")
     }
 
     #[test]
-    fn usual_archives_can_hold_files_of_jobs() {
+    fn prefers_ids_that_fit_in_ustar_archives() {
         // The cases have no subordinate IDs, those of one user, those of eleven users, and those of LXD.
         let eleven: String = (0..11).map(|user| format!("u{user}:{}:65536\n", 100_000 + user * 65_536)).collect();
         for subuid in ["", "joe:100000:65536\n", &eleven, "root:1000000:1000000000\n"] {
             for instance in ["one", "two", "three"] {
                 let span = first_free(&host("", subuid), instance);
-                assert!(span.is_packable() && span.first >= 65_536, "{span:?} beside {subuid:?}");
+                assert!(span.fits_in_ustar() && span.first >= 65_536, "{span:?} beside {subuid:?}");
             }
         }
         let full = first_free(&host("", "all:65536:2031616\n"), "one");
@@ -276,19 +276,19 @@ mod tests {
     }
 
     #[test]
-    fn a_user_namespace_has_numbers_for_jobs() {
+    fn finds_ids_inside_a_user_namespace() {
         // The maps of a pod with `hostUsers: false` and of rootless Podman.
         for map in ["0 2147483648 65536\n", "0 1000 1\n1 100000 65536\n"] {
             let span = first_free(&host(map, ""), "one");
-            assert!(SMALL.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
+            assert!(LOW_ZONE.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
         }
         let alone = host("0 1000 1\n", "");
-        assert!(alone.drawn("one").all(|span| !alone.is_free(&span.range())), "there is no user but root");
-        assert_eq!(shared(&mapped("0 0 100\n"), &mapped("50 0 100\n")), vec![50..100]);
+        assert!(alone.candidate_ranges("one").all(|span| !alone.is_free(&span.range())), "there is no user but root");
+        assert_eq!(intersection(&mapped("0 0 100\n"), &mapped("50 0 100\n")), vec![50..100]);
     }
 
     #[test]
-    fn pods_have_the_numbers_that_stand_beside_them() {
+    fn reads_pod_ids_from_the_kubelet_directory() {
         let node = tempfile::tempdir().unwrap();
         let pods = node.path().join("pods");
         assert_eq!(taken_by_pods(&pods).unwrap(), None, "no node");
@@ -302,11 +302,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_host_gave_out_is_not_free() {
-        let passwd = numbers("root:x:0:0::/:/bin/sh\njoe:x:70000:100::/:/bin/sh\n", &[2, 3], None);
+    fn assigned_ids_are_not_free() {
+        let passwd = parse_id_ranges("root:x:0:0::/:/bin/sh\njoe:x:70000:100::/:/bin/sh\n", &[2, 3], None);
         assert_eq!(passwd.len(), 4);
-        let ground = IdSpace { taken: passwd, ..host("", "") };
-        assert!(!ground.is_free(&(65_536..131_072)) && ground.is_free(&(70_001..131_072)));
-        assert!(!ground.is_free(&(0..10)), "root's ids are never free");
+        let id_space = IdSpace { taken: passwd, ..host("", "") };
+        assert!(!id_space.is_free(&(65_536..131_072)) && id_space.is_free(&(70_001..131_072)));
+        assert!(!id_space.is_free(&(0..10)), "root's ids are never free");
     }
 }

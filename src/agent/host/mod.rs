@@ -67,7 +67,7 @@ pub const MARK: &str = "REMUDA_LEASE_MARK";
 pub(crate) const OUTCOME: &CStr = c".remuda-outcome";
 
 /// The subdirectories that the agent creates in each worker's directory.
-const PARTS: [&str; 4] = ["leases", "tmp", "aside", "kept"];
+const WORKER_SUBDIRECTORIES: [&str; 4] = ["leases", "tmp", "aside", "kept"];
 
 /// One agent's view of its host, including its state directory, cgroups and detected capabilities.
 #[derive(Debug)]
@@ -79,14 +79,14 @@ pub struct Host {
     /// The capabilities detected later, if a temporary error made the detection at startup inconclusive.
     later_detection: OnceLock<Detection>,
     launcher: Launcher,
-    record: Record,
+    record: HostRecord,
     /// A descriptor of the state directory. It still refers to the original directory if something is mounted over its
     /// path.
-    anchor: OwnedFd,
+    state_fd: OwnedFd,
     /// The operator's mounts on `workers` and on each worker's directory, as saved in `mounted.json`.
-    given: Mutex<Stacks>,
+    operator_mounts: Mutex<Stacks>,
     /// The full names of the workers that this process serves.
-    known: Mutex<BTreeSet<Arc<str>>>,
+    served_workers: Mutex<BTreeSet<Arc<str>>>,
     /// The directory of the workers' cgroup v1 groups, if those are used to limit memory.
     memory_groups: Option<PathBuf>,
     /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
@@ -96,7 +96,7 @@ pub struct Host {
 
 /// The contents of `host.json`, which must stay the same across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct HostRecord {
     /// A random ID that distinguishes this agent's leases from those of other agents on the host.
     instance: String,
     /// The directory that contains this agent's cgroups.
@@ -112,8 +112,8 @@ impl Host {
         fs::create_dir_all(state.join("workers"))?;
         let state = fs::canonicalize(state)?;
         let file = state.join("host.json");
-        let before = record::read::<Record>(&file)?;
-        let fresh = || Record { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
+        let before = record::read::<HostRecord>(&file)?;
+        let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
         let mut record = before.clone().unwrap_or_else(fresh);
         let preferred = record.groups.as_deref().and_then(Path::parent);
         let detection = Detection::detect_host(&state, &record.instance, preferred, switches, &launcher)?;
@@ -123,12 +123,12 @@ impl Host {
             cgroup::account_memory_below(&groups);
             record.groups = Some(groups);
         }
-        let is_limited = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
+        let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
         let mut memory_groups = None;
-        if switches.job_defaults().memory.is_some() && !is_limited.is_some_and(cgroup::limits_memory) {
+        if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::limits_memory) {
             let own = memory_limit::own_v1_group().filter(|_| detection.capabilities.root);
-            let lacks = "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
-            let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, lacks))?;
+            let message = "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
+            let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, message))?;
             memory_groups = Some(own.join(format!("remuda-{}", record.instance)));
         }
         // Write only if something changed. The agent must be able to start on a full disk, so that its cleaning can
@@ -136,9 +136,9 @@ impl Host {
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
         }
-        let anchor = covers::open(&state)?;
-        let given = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
-        let known = Mutex::default();
+        let state_fd = covers::open(&state)?;
+        let operator_mounts = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
+        let served_workers = Mutex::default();
         let host = Self {
             archive: Archive::new(&state, launcher.output_bytes(), switches.job_defaults().output_kept),
             state,
@@ -147,9 +147,9 @@ impl Host {
             later_detection: OnceLock::new(),
             launcher,
             record,
-            anchor,
-            given,
-            known,
+            state_fd,
+            operator_mounts,
+            served_workers,
             memory_groups,
             distance: Arc::default(),
         };
@@ -171,7 +171,7 @@ impl Host {
     /// missing.
     pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
         let roots = self.roots_of(worker.into())?;
-        if locked(&self.known).insert(Arc::clone(&roots.worker)) {
+        if locked(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
         }
         roots.make()?;
@@ -188,7 +188,7 @@ impl Host {
 
     fn roots_of(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
         let uid = self.user_of(&worker)?;
-        let name = folder_name(&worker).into();
+        let name = directory_name(&worker).into();
         Ok(Roots { host: Arc::clone(self), worker, name, uid })
     }
 
@@ -197,8 +197,8 @@ impl Host {
     /// Fails if the user ID of any of them cannot be read. Omitting that worker could let another worker's cleaning
     /// empty its directories.
     pub(crate) fn others(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
-        let known = locked(&self.known);
-        let others = known.iter().filter(|other| &***other != worker);
+        let served_workers = locked(&self.served_workers);
+        let others = served_workers.iter().filter(|other| &***other != worker);
         others.map(|other| self.roots_of(Arc::clone(other))).collect()
     }
 
@@ -250,7 +250,7 @@ impl Host {
     }
 
     /// Returns the directory in which to create cgroups, or `None` if the host has no usable cgroup v2.
-    fn groups_for_new(&self) -> Option<&Path> {
+    fn cgroup_parent(&self) -> Option<&Path> {
         self.capabilities().cgroup.as_ref().and(self.record.groups.as_deref())
     }
 }
@@ -362,7 +362,7 @@ impl Roots {
 
     /// Returns the cgroup for a lease or cleaning run, or `None` if the host has no usable cgroup v2.
     pub(crate) fn group(&self, token: u64) -> Option<Cgroup> {
-        let base = self.host.groups_for_new()?;
+        let base = self.host.cgroup_parent()?;
         Some(Cgroup::at(base.join(format!("{}-{token}", self.name))))
     }
 
@@ -467,13 +467,13 @@ pub(crate) fn outcome_file(work: &Path) -> PathBuf {
 }
 
 /// Converts `pools/{pool}/workers/{worker}` to the file name `pool.worker`, percent-encoding any unsafe bytes.
-fn folder_name(worker: &str) -> String {
+fn directory_name(worker: &str) -> String {
     let short = worker.strip_prefix("pools/").unwrap_or(worker).replacen("/workers/", ".", 1);
     let mut name = String::with_capacity(short.len());
-    for (place, byte) in short.bytes().enumerate() {
+    for (index, byte) in short.bytes().enumerate() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => name.push(char::from(byte)),
-            b'.' if place > 0 => name.push('.'),
+            b'.' if index > 0 => name.push('.'),
             _ => name.push_str(&format!("%{byte:02x}")),
         }
     }

@@ -36,10 +36,10 @@ use crate::host::Roots;
 use crate::os::{kernel, process, record};
 
 /// The maximum number of attempts to read the host's kill count and the kernel log without a kill happening in between.
-const LOOKS: u32 = 3;
+const MAX_READ_ATTEMPTS: u32 = 3;
 
 /// Serializes updates of the records, because a cleaning run can race with the response to the previous run's report.
-static WRITING: Mutex<()> = Mutex::new(());
+static RECORD_LOCK: Mutex<()> = Mutex::new(());
 
 /// The saved state from which a worker's kills are counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +83,7 @@ impl OomKills {
 
 impl OomRecord {
     /// Records the kills found in each lease's cgroup. If `resumed` is set, resets all counts instead.
-    fn note(&mut self, found: impl Iterator<Item = (u64, u64)>, host: Option<u64>, resumed: bool) {
+    fn record_cgroup_kills(&mut self, found: impl Iterator<Item = (u64, u64)>, host: Option<u64>, resumed: bool) {
         self.jobs.extend(found.filter(|(_, kills)| *kills > 0));
         if resumed {
             self.jobs.clear();
@@ -98,7 +98,7 @@ impl OomRecord {
     }
 
     /// Returns `true` if the host's count includes kills that have not been looked up in the kernel log.
-    fn has_news(&self, host: u64) -> bool {
+    fn has_unattributed_kills(&self, host: u64) -> bool {
         host > self.looked.0.max(self.host)
     }
 
@@ -106,13 +106,13 @@ impl OomRecord {
     ///
     /// `snapshot` is the host's kill count with the log at that moment. `is_ours` returns `None` for a kill that cannot
     /// be attributed.
-    fn note_log(
+    fn attribute_from_log(
         &mut self,
         epoch: u64,
-        looked: io::Result<(u64, Vec<OomKill>)>,
+        snapshot: io::Result<(u64, Vec<OomKill>)>,
         is_ours: impl Fn(&OomKill) -> Option<bool>,
     ) {
-        let Ok((host, log)) = looked else {
+        let Ok((host, log)) = snapshot else {
             self.log_missed = true;
             return;
         };
@@ -169,35 +169,35 @@ impl OomRecord {
 /// If `resumed` is set, an operator has inspected the worker and all counts are reset. `passed` is the highest token at
 /// which the worker is known to have been available or leased.
 pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
-    let _writing = WRITING.lock();
+    let _guard = RECORD_LOCK.lock();
     let (before, groups) = (read(roots)?, roots.groups()?);
-    let mut mark = before.clone();
-    mark.settle(passed);
+    let mut oom_record = before.clone();
+    oom_record.settle(passed);
     let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, killed_in(group.path())?)));
     let mut host = host_count()?;
-    if host.is_some_and(|host| mark.has_news(host)) && !counts_in_groups(roots) {
-        let epoch = roots.epochs()?.last().copied().unwrap_or(mark.run);
-        let looked = count_with_log();
-        host = looked.as_ref().map_or(host, |(host, _)| Some(*host));
-        mark.note_log(epoch, looked, of_worker(roots));
+    if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !counts_in_groups(roots) {
+        let epoch = roots.epochs()?.last().copied().unwrap_or(oom_record.run);
+        let snapshot = count_with_log();
+        host = snapshot.as_ref().map_or(host, |(host, _)| Some(*host));
+        oom_record.attribute_from_log(epoch, snapshot, belongs_to_worker(roots));
     }
-    mark.note(found, host, resumed);
-    write(roots, &before, &mark)
+    oom_record.record_cgroup_kills(found, host, resumed);
+    write(roots, &before, &oom_record)
 }
 
 /// Excludes all earlier kills from attribution to the job that is about to start. By the time it ends, the kernel log
 /// may no longer list them.
 pub(crate) fn pass_over(roots: &Roots) -> io::Result<()> {
-    let _writing = WRITING.lock();
+    let _guard = RECORD_LOCK.lock();
     let before = read(roots)?;
-    let mut mark = before.clone();
-    mark.pass_over(host_count()?.unwrap_or(0));
-    write(roots, &before, &mark)
+    let mut oom_record = before.clone();
+    oom_record.pass_over(host_count()?.unwrap_or(0));
+    write(roots, &before, &oom_record)
 }
 
 /// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
 /// user are recognized by being in its cgroup.
-fn of_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
+fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
     let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_group());
     let group = group.unwrap_or_default();
     let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::IDS);
@@ -210,8 +210,8 @@ fn of_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
 
 /// Returns the host's kill count together with a matching snapshot of the kernel log.
 fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
-    for _ in 0..LOOKS {
-        let (host, log) = (host_count()?, oom_log::all(Path::new(oom_log::LOG))?);
+    for _ in 0..MAX_READ_ATTEMPTS {
+        let (host, log) = (host_count()?, oom_log::all(Path::new(oom_log::KERNEL_LOG))?);
         if let Some(count) = host.filter(|_| host_count().is_ok_and(|now| now == host)) {
             return Ok((count, log));
         }
@@ -220,15 +220,15 @@ fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
 }
 
 fn counts_in_groups(roots: &Roots) -> bool {
-    groups_of(roots).is_some_and(|groups| has_memory(&groups))
+    cgroup_parent(roots).is_some_and(|groups| has_memory_controller(&groups))
 }
 
 /// Returns the kills since the worker's last accepted receipt.
 pub fn kills(roots: &Roots) -> io::Result<OomKills> {
-    let _writing = WRITING.lock();
-    let mark = read(roots)?;
-    let kills = mark.since(host_count()?);
-    let counted = counts_in_groups(roots) || (kills.host.is_some() && !mark.log_missed && !mark.overwritten);
+    let _guard = RECORD_LOCK.lock();
+    let oom_record = read(roots)?;
+    let kills = oom_record.since(host_count()?);
+    let counted = counts_in_groups(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
@@ -237,7 +237,7 @@ pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
-    let _writing = WRITING.lock();
+    let _guard = RECORD_LOCK.lock();
     let before = read(roots)?;
     write(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
 }
@@ -247,11 +247,11 @@ pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
-    let _writing = WRITING.lock();
+    let _guard = RECORD_LOCK.lock();
     let before = read(roots)?;
-    let mut mark = before.clone();
-    mark.accept(run, kills);
-    write(roots, &before, &mark)
+    let mut oom_record = before.clone();
+    oom_record.accept(run, kills);
+    write(roots, &before, &oom_record)
 }
 
 /// Reads the worker's record for the current boot. If there is none, creates one that starts at the host's current
@@ -260,27 +260,27 @@ fn read(roots: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
     let path = path(roots)?;
     match record::read::<OomRecord>(&path)? {
-        Some(mark) => Ok(mark.in_boot(boot_id)),
+        Some(oom_record) => Ok(oom_record.in_boot(boot_id)),
         None => {
             let host = host_count()?.unwrap_or(0);
-            let mark = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
+            let oom_record = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
             fs::create_dir_all(path.parent().unwrap_or(&path))?;
             // The record matters little after a reboot, so it does not need to survive a power failure.
-            record::write_unsynced(&path, &mark)?;
-            Ok(mark)
+            record::write_unsynced(&path, &oom_record)?;
+            Ok(oom_record)
         }
     }
 }
 
 /// Returns the path of the worker's record. It is outside the worker's directory, so that cleaning does not remove it.
 fn path(roots: &Roots) -> io::Result<PathBuf> {
-    let folder = roots.folder();
-    let name = folder.file_name().ok_or(io::ErrorKind::NotFound)?;
+    let directory = roots.folder();
+    let name = directory.file_name().ok_or(io::ErrorKind::NotFound)?;
     Ok(roots.host().state().join("oom").join(name).with_added_extension("json"))
 }
 
-fn write(roots: &Roots, before: &OomRecord, mark: &OomRecord) -> io::Result<()> {
-    if mark == before { Ok(()) } else { record::write_unsynced(&path(roots)?, mark) }
+fn write(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
+    if oom_record == before { Ok(()) } else { record::write_unsynced(&path(roots)?, oom_record) }
 }
 
 /// Returns the host's kill count since boot, or `None` if the kernel does not count kills.
@@ -293,18 +293,18 @@ fn killed_in(group: &Path) -> Option<u64> {
     number(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
-fn groups_of(roots: &Roots) -> Option<PathBuf> {
+fn cgroup_parent(roots: &Roots) -> Option<PathBuf> {
     roots.group(0).and_then(|group| group.path().parent().map(Path::to_path_buf))
 }
 
-fn has_memory(groups: &Path) -> bool {
+fn has_memory_controller(groups: &Path) -> bool {
     let enabled = kernel::text(groups.join("cgroup.subtree_control"));
     enabled.is_ok_and(|enabled| enabled.split_whitespace().any(|controller| controller == "memory"))
 }
 
 /// Returns the value for `key` from a file of `key value` lines.
-fn number(text: &str, word: &str) -> Option<u64> {
-    text.lines().find_map(|line| line.strip_prefix(word)?.strip_prefix(' ')?.trim().parse().ok())
+fn number(text: &str, key: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
 #[cfg(test)]
@@ -314,49 +314,49 @@ mod tests {
     use crate::os::cgroup;
 
     #[test]
-    fn the_kernels_counts_are_read_as_written() {
+    fn parses_the_kernels_kill_counters() {
         let text = "nr_free_pages 1\noom_kill 3\noom_kill_late 9\n";
         assert_eq!((number(text, "oom_kill"), number("oom 1\n", "oom_kill")), (Some(3), None));
         let group = tempfile::tempdir().unwrap();
-        assert_eq!((killed_in(group.path()), has_memory(group.path())), (None, false));
+        assert_eq!((killed_in(group.path()), has_memory_controller(group.path())), (None, false));
         fs::write(group.path().join("memory.events"), "low 0\nmax 4\noom 2\noom_kill 2\noom_group_kill 0\n").unwrap();
         cgroup::account_memory_in(group.path());
         fs::write(group.path().join("cgroup.subtree_control"), "pids memory").unwrap();
-        assert_eq!((killed_in(group.path()), has_memory(group.path())), (Some(2), true));
+        assert_eq!((killed_in(group.path()), has_memory_controller(group.path())), (Some(2), true));
     }
 
     #[test]
-    fn what_was_killed_counts_until_it_is_accepted() {
-        let mut mark = OomRecord { boot_id: "a".to_owned(), host: 10, ..OomRecord::default() };
+    fn kills_are_reported_until_accepted() {
+        let mut oom_record = OomRecord { boot_id: "a".to_owned(), host: 10, ..OomRecord::default() };
         let kills = |host, worker| OomKills { host: Some(host), worker: Some(worker) };
-        mark.note([(7, 0), (8, 3)].into_iter(), Some(12), false);
-        assert_eq!(mark.since(Some(12)), kills(2, 3));
+        oom_record.record_cgroup_kills([(7, 0), (8, 3)].into_iter(), Some(12), false);
+        assert_eq!(oom_record.since(Some(12)), kills(2, 3));
         // The cgroup is gone and the run is retried. No kill may be lost or counted twice.
-        mark.note([].into_iter(), Some(13), false);
-        mark.note([(8, 3)].into_iter(), Some(13), false);
-        assert_eq!(mark.since(Some(13)), kills(3, 3));
+        oom_record.record_cgroup_kills([].into_iter(), Some(13), false);
+        oom_record.record_cgroup_kills([(8, 3)].into_iter(), Some(13), false);
+        assert_eq!(oom_record.since(Some(13)), kills(3, 3));
         for again in ["accepted", "the same answer again"] {
-            mark.accept(9, kills(2, 3));
-            assert_eq!(mark.since(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
+            oom_record.accept(9, kills(2, 3));
+            assert_eq!(oom_record.since(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
         }
-        mark.note([(10, 1)].into_iter(), Some(13), false);
-        let rebooted = mark.clone().in_boot("b".to_owned());
+        oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
+        let rebooted = oom_record.clone().in_boot("b".to_owned());
         assert_eq!(rebooted.since(Some(4)), kills(4, 1), "the host counts from zero");
-        assert_eq!(mark.clone().in_boot("a".to_owned()), mark);
-        mark.note([(11, 5)].into_iter(), Some(13), true);
-        assert_eq!(mark.since(Some(13)), kills(0, 0), "an operator has looked at it");
-        assert_eq!(mark.since(None).host, None, "a kernel that does not count");
+        assert_eq!(oom_record.clone().in_boot("a".to_owned()), oom_record);
+        oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
+        assert_eq!(oom_record.since(Some(13)), kills(0, 0), "an operator has looked at it");
+        assert_eq!(oom_record.since(None).host, None, "a kernel that does not count");
     }
 
     #[test]
-    fn a_receipt_was_accepted_if_the_worker_was_on_offer_after_it() {
+    fn receipt_counts_as_accepted_once_the_worker_is_available() {
         let (jobs, reported) = (BTreeMap::from([(8, 1)]), Some((9, 2)));
         let sent = OomRecord { boot_id: "a".to_owned(), host: 10, jobs, reported, ..OomRecord::default() };
-        let after = |mut mark: OomRecord, passed: &[u64], host| {
+        let after = |mut oom_record: OomRecord, passed: &[u64], host| {
             for passed in passed {
-                mark.settle(*passed);
+                oom_record.settle(*passed);
             }
-            let kills = mark.since(Some(host));
+            let kills = oom_record.since(Some(host));
             (kills.host.unwrap(), kills.worker.unwrap())
         };
         assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
@@ -377,46 +377,46 @@ mod tests {
     }
 
     #[test]
-    fn the_log_tells_whose_a_kill_was_where_groups_do_not() {
-        let mut mark = OomRecord { host: 3, looked: (3, 0), ..OomRecord::default() };
+    fn kernel_log_attributes_kills_without_cgroup_counters() {
+        let mut oom_record = OomRecord { host: 3, looked: (3, 0), ..OomRecord::default() };
         let log = vec![killed(1, 7), killed(5, 7), killed(6, 0), killed(9, 7)];
-        assert!(!mark.has_news(3) && mark.has_news(6));
-        mark.note_log(20, Ok((6, log.clone())), ours);
-        assert_eq!(mark.since(Some(6)), OomKills { host: Some(3), worker: Some(2) }, "the oldest is not of the three");
-        assert!(!mark.has_news(6), "asked once");
-        mark.note_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
-        assert_eq!(mark.since(Some(7)).worker, Some(2), "nothing counts twice");
-        mark.note_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
-        assert!(mark.log_missed && !mark.overwritten && mark.has_news(9), "to be asked again");
-        mark.accept(21, OomKills { host: Some(6), worker: None });
-        assert!(!mark.log_missed && mark.since(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
+        assert!(!oom_record.has_unattributed_kills(3) && oom_record.has_unattributed_kills(6));
+        oom_record.attribute_from_log(20, Ok((6, log.clone())), ours);
+        assert_eq!(oom_record.since(Some(6)), OomKills { host: Some(3), worker: Some(2) }, "the oldest is not of the three");
+        assert!(!oom_record.has_unattributed_kills(6), "asked once");
+        oom_record.attribute_from_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
+        assert_eq!(oom_record.since(Some(7)).worker, Some(2), "nothing counts twice");
+        oom_record.attribute_from_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
+        assert!(oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9), "to be asked again");
+        oom_record.accept(21, OomKills { host: Some(6), worker: None });
+        assert!(!oom_record.log_missed && oom_record.since(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
     }
 
     #[test]
-    fn kills_that_the_log_does_not_name_any_more_may_be_anyones() {
+    fn kills_missing_from_the_log_are_unattributed() {
         let unknown = OomKill { uid: None, ..killed(8, 0) };
         for log in [vec![killed(9, 7)], vec![unknown, killed(9, 7)], Vec::new()] {
-            let mut mark = OomRecord::default();
-            mark.note_log(20, Ok((2, log.clone())), ours);
-            assert!(mark.overwritten, "{log:?}");
-            mark.note_log(20, Ok((3, [&log[..], &[killed(12, 0)]].concat())), ours);
-            assert!(mark.overwritten, "it will not be known later either");
-            mark.accept(21, OomKills { host: Some(3), worker: None });
-            assert!(!mark.overwritten);
+            let mut oom_record = OomRecord::default();
+            oom_record.attribute_from_log(20, Ok((2, log.clone())), ours);
+            assert!(oom_record.overwritten, "{log:?}");
+            oom_record.attribute_from_log(20, Ok((3, [&log[..], &[killed(12, 0)]].concat())), ours);
+            assert!(oom_record.overwritten, "it will not be known later either");
+            oom_record.accept(21, OomKills { host: Some(3), worker: None });
+            assert!(!oom_record.overwritten);
         }
     }
 
     #[test]
-    fn kills_before_a_job_need_not_be_in_the_log_any_more() {
-        let mut mark = OomRecord::default();
-        mark.pass_over(5);
-        assert!(!mark.has_news(5));
-        mark.note_log(20, Ok((6, vec![killed(9, 7)])), ours);
-        assert!(!mark.overwritten && mark.since(Some(6)).worker == Some(1), "{mark:?}");
+    fn kills_before_a_job_are_not_looked_up_in_the_log() {
+        let mut oom_record = OomRecord::default();
+        oom_record.pass_over(5);
+        assert!(!oom_record.has_unattributed_kills(5));
+        oom_record.attribute_from_log(20, Ok((6, vec![killed(9, 7)])), ours);
+        assert!(!oom_record.overwritten && oom_record.since(Some(6)).worker == Some(1), "{oom_record:?}");
     }
 
     #[test]
-    fn a_record_is_kept_beside_the_workers_folders_and_written_only_for_kills() {
+    fn record_survives_cleaning_and_is_rewritten_only_for_kills() {
         let bench = Bench::without(&["cgroup"]);
         let roots = &bench.roots;
         begin(roots, false, 0).unwrap();
@@ -433,9 +433,9 @@ mod tests {
         accept(roots, 3, OomKills { host: Some(0), worker: None }).unwrap();
         assert_eq!(written(), first);
         // Test only the worker's count, because the test cannot raise the kernel's count for the host.
-        let mark = read(roots).unwrap();
-        record::write_unsynced(&file, &OomRecord { jobs: BTreeMap::from([(7, 1)]), ..mark.clone() }).unwrap();
+        let oom_record = read(roots).unwrap();
+        record::write_unsynced(&file, &OomRecord { jobs: BTreeMap::from([(7, 1)]), ..oom_record.clone() }).unwrap();
         accept(roots, 8, OomKills { host: Some(0), worker: Some(1) }).unwrap();
-        assert_eq!(read(roots).unwrap(), OomRecord { run: 8, ..mark });
+        assert_eq!(read(roots).unwrap(), OomRecord { run: 8, ..oom_record });
     }
 }

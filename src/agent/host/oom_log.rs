@@ -22,13 +22,13 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 /// The device from which the kernel log is read, one record per read.
-pub(super) const LOG: &str = "/dev/kmsg";
+pub(super) const KERNEL_LOG: &str = "/dev/kmsg";
 
 mod limits {
     /// The maximum size of a kernel log record, in bytes.
-    pub(super) const RECORD: usize = 8192;
+    pub(super) const MAX_RECORD_BYTES: usize = 8192;
     /// The maximum number of records to read. The largest kernel logs hold a few hundred thousand.
-    pub(super) const RECORDS: usize = 1_000_000;
+    pub(super) const MAX_RECORDS: usize = 1_000_000;
 }
 
 /// A process that the kernel killed for lack of memory.
@@ -54,8 +54,8 @@ enum OomRecordLine {
 /// Returns all kills that are still in the kernel log, oldest first.
 pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
     let mut log = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(log)?;
-    let (mut lines, mut record) = (Vec::new(), vec![0; limits::RECORD]);
-    for _ in 0..limits::RECORDS {
+    let (mut lines, mut record) = (Vec::new(), vec![0; limits::MAX_RECORD_BYTES]);
+    for _ in 0..limits::MAX_RECORDS {
         match log.read(&mut record) {
             Ok(0) => break,
             Ok(length) => lines.extend(parse(&String::from_utf8_lossy(&record[..length]))),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_says_who_was_killed() {
+    fn parses_the_user_and_cgroup_of_a_kill() {
         let group = Some("/system.slice/remuda-agent.service".to_owned());
         let killed = OomKill { number: 813, uid: Some(70_001), group };
         assert_eq!(kills_in(&[CHOSEN, KILLED]), std::slice::from_ref(&killed));
@@ -149,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn other_records_say_nothing() {
-        let words = KILLED.replacen("3,", "11,", 1);
-        assert_eq!(parse(&words), None, "a program's own words");
+    fn ignores_unrelated_records() {
+        let user_space_record = KILLED.replacen("3,", "11,", 1);
+        assert_eq!(parse(&user_space_record), None, "a program's own words");
         for record in ["6,1,0,-;Linux version 6\n", "4,1,0,-;Killed process invoked oom-killer: gfp_mask=0x0\n"] {
             assert_eq!(parse(record), None, "{record}");
         }
@@ -159,11 +159,11 @@ mod tests {
 
     #[test]
     fn a_log_that_cannot_be_read_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(all(&folder.path().join("none")).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        assert!(all(&directory.path().join("none")).is_err());
         // The real log returns one record per read, so the file holds only one.
-        std::fs::write(folder.path().join("log"), KILLED).unwrap();
-        assert_eq!(all(&folder.path().join("log")).unwrap().len(), 1);
+        std::fs::write(directory.path().join("log"), KILLED).unwrap();
+        assert_eq!(all(&directory.path().join("log")).unwrap().len(), 1);
         assert!(own_group().is_some_and(|group| group.starts_with('/')));
     }
 }

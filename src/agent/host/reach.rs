@@ -20,7 +20,7 @@ use crate::host::Roots;
 use crate::os::record;
 
 /// The name of the record file in the worker's `kept` directory.
-const RECORD: &str = "reached";
+const RECORD_FILE: &str = "reached";
 
 /// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,8 +71,8 @@ pub(crate) fn note(roots: &Roots) -> io::Result<()> {
 
 /// Clears the record after cleaning found no leftovers, if the plan searched everywhere that a job could have reached.
 pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
-    let looks = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
-    if !plan.steps.iter().any(|step| step.kind() == looks) {
+    let required_step = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
+    if !plan.steps.iter().any(|step| step.kind() == required_step) {
         return Ok(());
     }
     match fs::remove_file(path(roots)) {
@@ -82,5 +82,5 @@ pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
 }
 
 fn path(roots: &Roots) -> PathBuf {
-    roots.kept().join(RECORD)
+    roots.kept().join(RECORD_FILE)
 }

@@ -24,7 +24,7 @@ use crate::sandbox::root::IDS;
 /// The zones from which ranges are taken, in order of preference. Almost nothing uses IDs from 2^31 upwards, and they
 /// are not visible inside a root.
 const ZONES: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
-const CLAIM: &str = "root-";
+const CLAIM_PREFIX: &str = "root-";
 
 impl Roots {
     /// Returns the first user ID of this worker's fresh roots, claiming a range on first use.
@@ -32,8 +32,8 @@ impl Roots {
         if let Some(first) = self.recorded_root_ids() {
             return Ok(first);
         }
-        let (claims, _lock) = user_ids::lock_claims(Path::new(user_ids::CLAIMS), self.host.state())?;
-        claim(&claims, &self.kept().join("root-ids"), &IdSpace::look()?)
+        let (claims, _lock) = user_ids::lock_claims(Path::new(user_ids::SHARED_CLAIMS_DIR), self.host.state())?;
+        claim(&claims, &self.kept().join("root-ids"), &IdSpace::read_from_host()?)
     }
 
     /// Returns the first user ID of this worker's fresh roots, or `None` if it has not claimed a range yet.
@@ -42,15 +42,15 @@ impl Roots {
     }
 }
 
-fn claim(claims: &Path, file: &Path, ground: &IdSpace) -> io::Result<u32> {
+fn claim(claims: &Path, file: &Path, id_space: &IdSpace) -> io::Result<u32> {
     let taken = user_ids::others(claims, "")?;
     let firsts = ZONES.into_iter().flat_map(|zone| zone.step_by(IDS as usize));
     let mut ranges = firsts.map(|first| first..first + u64::from(IDS));
-    let free = ranges.find(|range| ground.is_free(range) && taken.iter().all(|taken| disjoint(taken, range)));
-    let none =
+    let free = ranges.find(|range| id_space.is_free(range) && taken.iter().all(|taken| disjoint(taken, range)));
+    let no_free_range =
         || io::Error::other("no user ids are free for a fresh root: the agent must run as root on the host itself");
-    let first = free.and_then(|range| u32::try_from(range.start).ok()).ok_or_else(none)?;
-    record::write(&claims.join(format!("{CLAIM}{first}")), &file)?;
+    let first = free.and_then(|range| u32::try_from(range.start).ok()).ok_or_else(no_free_range)?;
+    record::write(&claims.join(format!("{CLAIM_PREFIX}{first}")), &file)?;
     record::write(file, &first)?;
     Ok(first)
 }
@@ -58,7 +58,7 @@ fn claim(claims: &Path, file: &Path, ground: &IdSpace) -> io::Result<u32> {
 /// Returns the range that a claim file reserves for a fresh root. Returns `None` if the file is another kind of claim,
 /// or is stale, in which case it is deleted.
 pub(super) fn claimed(claim: &Path) -> Option<Range<u64>> {
-    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM)?.parse().ok()?;
+    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM_PREFIX)?.parse().ok()?;
     let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
     // Treat a claim that cannot be read as valid.
     if recorded.is_ok_and(|recorded| recorded != Some(first)) {
@@ -73,12 +73,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_worker_has_ids_of_its_own_for_as_long_as_it_is_there() {
-        let place = tempfile::tempdir().unwrap();
-        let of = |worker: &str, ground: &IdSpace| claim(place.path(), &place.path().join(worker), ground).unwrap();
+    fn each_worker_keeps_a_distinct_range_while_it_exists() {
+        let directory = tempfile::tempdir().unwrap();
+        let of = |worker: &str, id_space: &IdSpace| claim(directory.path(), &directory.path().join(worker), id_space).unwrap();
         let all = IdSpace::without(&[]);
         assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + IDS]);
-        fs::remove_file(place.path().join("a")).unwrap();
+        fs::remove_file(directory.path().join("a")).unwrap();
         assert_eq!(of("c", &all), 1 << 31);
         // Podman's manual suggests this range for `--userns=auto`.
         let podman = IdSpace::without(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));

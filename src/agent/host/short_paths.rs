@@ -33,10 +33,10 @@ use super::{LeasePaths, Roots};
 use crate::sandbox;
 
 /// The parent of the fixed paths at which jobs see their directories. On the host, they are empty mount points.
-const SAME_FOR_ALL: &str = "/run/remuda";
+const FIXED_PATHS_DIR: &str = "/run/remuda";
 
 /// The possible lengths of a link's name. The shortest one that does not collide with another worker's link is used.
-const TAG: std::ops::RangeInclusive<usize> = 4..=64;
+const TAG_LENGTHS: std::ops::RangeInclusive<usize> = 4..=64;
 
 /// The paths at which a job sees its directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,11 +53,11 @@ impl ShortPaths {
     /// Picks a path for each of the lease's directories: its first short path in `ends`, or its real path if it has
     /// none.
     pub(crate) fn ending(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
-        let way = |folder: PathBuf| {
-            let end = ends.iter().find(|(_, there)| *there == folder);
-            end.map_or(folder, |(end, _)| end.clone())
+        let path = |directory: PathBuf| {
+            let end = ends.iter().find(|(_, real_path)| *real_path == directory);
+            end.map_or(directory, |(end, _)| end.clone())
         };
-        let [work, home, run, tmp] = [lease.work(), lease.home(), lease.run(), lease.tmp()].map(way);
+        let [work, home, run, tmp] = [lease.work(), lease.home(), lease.run(), lease.tmp()].map(path);
         Self { work, home, run, tmp, ends }
     }
 }
@@ -65,12 +65,12 @@ impl ShortPaths {
 impl LeasePaths {
     /// Returns the job's short paths, creating them if needed. Falls back to the real paths if that fails.
     pub(crate) fn ways(&self) -> ShortPaths {
-        static SAID: Once = Once::new();
+        static WARNED: Once = Once::new();
         let mut ends = Vec::new();
-        if self.roots.are_jobs_among_themselves() {
-            match self.same_for_all() {
+        if self.roots.can_use_fixed_paths() {
+            match self.fixed_paths() {
                 Ok(same) => ends.extend(same),
-                Err(error) => SAID.call_once(|| {
+                Err(error) => WARNED.call_once(|| {
                     tracing::warn!(%error, "cannot give jobs fixed paths, so compiler caches will miss");
                 }),
             }
@@ -93,44 +93,44 @@ impl LeasePaths {
         ShortPaths::ending(ends, self)
     }
 
-    fn same_for_all(&self) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-        let folders = [("work", self.work()), ("home", self.home()), ("run", self.run()), ("tmp", self.tmp())];
-        let ends = folders.into_iter().map(|(name, folder)| {
-            let end = Path::new(SAME_FOR_ALL).join(name);
-            files::make_private_folder(&end).map(|()| (end, folder))
+    fn fixed_paths(&self) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+        let directories = [("work", self.work()), ("home", self.home()), ("run", self.run()), ("tmp", self.tmp())];
+        let ends = directories.into_iter().map(|(name, directory)| {
+            let end = Path::new(FIXED_PATHS_DIR).join(name);
+            files::make_private_folder(&end).map(|()| (end, directory))
         });
         let ends = ends.collect::<io::Result<_>>()?;
-        if fs::metadata(SAME_FOR_ALL)?.mode() & 0o001 == 0 {
-            let words = format!("{SAME_FOR_ALL} is not accessible to other users");
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
+        if fs::metadata(FIXED_PATHS_DIR)?.mode() & 0o001 == 0 {
+            let message = format!("{FIXED_PATHS_DIR} is not accessible to other users");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
         Ok(ends)
     }
 
     /// Returns a short symlink in the state directory's subdirectory `directory` that points to `part` of the worker's
     /// directory. Creates it if needed.
-    fn link(&self, folder: &str, part: &str) -> io::Result<PathBuf> {
-        let folder = self.roots.host.state.join(folder);
+    fn link(&self, directory: &str, part: &str) -> io::Result<PathBuf> {
+        let directory = self.roots.host.state.join(directory);
         let target = Path::new("../workers").join(&*self.roots.name).join(part);
-        match fs::create_dir(&folder) {
+        match fs::create_dir(&directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         if self.roots.uid.is_some() {
-            sandbox::enterable(&folder)?;
+            sandbox::enterable(&directory)?;
         }
         let hash = blake3::hash(self.roots.name.as_bytes()).to_hex();
-        for length in TAG {
-            let link = folder.join(&hash[..length]);
+        for length in TAG_LENGTHS {
+            let link = directory.join(&hash[..length]);
             match symlink(&target, &link) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
-            if fs::read_link(&link).is_ok_and(|leads| leads == target) {
+            if fs::read_link(&link).is_ok_and(|existing| existing == target) {
                 return Ok(link);
             }
         }
-        Err(io::Error::other(format!("{} is full of other links", folder.display())))
+        Err(io::Error::other(format!("{} is full of other links", directory.display())))
     }
 }
 
@@ -138,7 +138,7 @@ impl Roots {
     /// Returns `true` if the worker's jobs have their own namespaces and user, and no supplementary groups.
     ///
     /// A group such as `docker` would let them pass paths to a daemon, which resolves them on the host.
-    fn are_jobs_among_themselves(&self) -> bool {
+    fn can_use_fixed_paths(&self) -> bool {
         let has_view = self.uid.is_some() && self.host.capabilities().namespaces;
         has_view && self.host.job_defaults().groups(&self.worker).is_empty()
     }
@@ -149,15 +149,15 @@ mod tests {
     use crate::host::trial::Bench;
 
     #[test]
-    fn ways_are_short_whatever_pool_and_worker_are_called() {
+    fn paths_are_short_regardless_of_pool_and_worker_names() {
         let bench = Bench::plain(&[]);
         let host = bench.roots.host();
         let name = |letter: &str| format!("pools/{0}/workers/{0}", letter.repeat(63));
         let ways = ["a", "b"].map(|letter| host.roots(&name(letter)).unwrap().lease(u64::MAX).ways());
         for ways in &ways {
-            for way in [&ways.home, &ways.run, &ways.tmp] {
-                let length = way.as_os_str().len() - host.state().as_os_str().len();
-                assert!(length <= 33, "{}", way.display());
+            for path in [&ways.home, &ways.run, &ways.tmp] {
+                let length = path.as_os_str().len() - host.state().as_os_str().len();
+                assert!(length <= 33, "{}", path.display());
             }
         }
         assert_ne!(ways[0].home, ways[1].home);

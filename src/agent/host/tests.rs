@@ -4,9 +4,9 @@ use super::*;
 
 #[test]
 fn workers_have_names_of_their_own() {
-    assert_eq!(folder_name("pools/ci/workers/w-1"), "ci.w-1");
-    assert_eq!(folder_name("../../etc"), "%2e.%2f..%2fetc");
-    assert_ne!(folder_name("pools/a/workers/b/c"), folder_name("pools/a/workers/b%2fc"));
+    assert_eq!(directory_name("pools/ci/workers/w-1"), "ci.w-1");
+    assert_eq!(directory_name("../../etc"), "%2e.%2f..%2fetc");
+    assert_ne!(directory_name("pools/a/workers/b/c"), directory_name("pools/a/workers/b%2fc"));
 }
 
 #[test]

@@ -31,11 +31,11 @@ fn helper() {
 }
 
 /// The arguments that make the test executable run only [`helper`].
-const HELPER: [&str; 5] = ["--exact", "host::trial::helper", "--nocapture", "--test-threads=1", "--"];
+const HELPER_ARGS: [&str; 5] = ["--exact", "host::trial::helper", "--nocapture", "--test-threads=1", "--"];
 
 /// Returns a launcher that starts supervisors by running [`helper`].
 pub(crate) fn launcher() -> Launcher {
-    Launcher::new(std::env::current_exe().unwrap(), HELPER)
+    Launcher::new(std::env::current_exe().unwrap(), HELPER_ARGS)
 }
 
 /// Copies an executable by running `cp`.
@@ -57,7 +57,7 @@ pub(crate) struct Bench {
 impl Bench {
     /// Creates a fixture with the named capabilities disabled.
     pub(crate) fn without(names: &[&str]) -> Self {
-        Self::in_folder(tempfile::tempdir().unwrap(), names)
+        Self::in_directory(tempfile::tempdir().unwrap(), names)
     }
 
     /// Creates a fixture without containment, so that jobs see the host's directories and process IDs. Used to test the
@@ -68,20 +68,20 @@ impl Bench {
 
     /// Creates a fixture in a directory that every user can traverse.
     pub(crate) fn in_open_folder(names: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        Self::in_folder(folder, names)
+        let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        Self::in_directory(directory, names)
     }
 
     /// Creates a fixture in `/dev/shm` if possible, for tests with large trees that would be slow to create on disk.
     pub(crate) fn in_memory_without(names: &[&str]) -> Self {
-        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-        Self::in_folder(folder.unwrap(), names)
+        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+        Self::in_directory(directory.unwrap(), names)
     }
 
     /// Creates a fixture in a temporary directory below `place`.
     pub(crate) fn within(place: &Path, names: &[&str]) -> Self {
-        Self::in_folder(tempfile::tempdir_in(place).unwrap(), names)
+        Self::in_directory(tempfile::tempdir_in(place).unwrap(), names)
     }
 
     /// Creates a fixture whose helpers start with signals ignored, as under `nohup`.
@@ -93,37 +93,37 @@ impl Bench {
     pub(crate) fn started_after(line: &str, names: &[&str]) -> Self {
         let test = std::env::current_exe().unwrap().display().to_string();
         let exec = format!(r#"{line}; exec "$0" "$@""#);
-        let launcher = Launcher::new("sh", [&["-c", &exec, &test][..], &HELPER].concat());
+        let launcher = Launcher::new("sh", [&["-c", &exec, &test][..], &HELPER_ARGS].concat());
         Self::launched_by(launcher, tempfile::tempdir().unwrap(), &Switches::without(names.iter().copied()).unwrap())
     }
 
     /// Creates a fixture with the job defaults from `config`, in a directory that every user can traverse.
     pub(crate) fn giving(config: &AgentConfig, names: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         let switches = Switches::without(names.iter().copied()).unwrap();
-        Self::launched_by(launcher(), folder, &switches.with_job_defaults(JobDefaults::of(config).unwrap()))
+        Self::launched_by(launcher(), directory, &switches.with_job_defaults(JobDefaults::of(config).unwrap()))
     }
 
     /// Creates a fixture whose state directory has been populated by `fill`, as if by an earlier release.
     pub(crate) fn upgraded(place: &Path, names: &[&str], fill: impl FnOnce(&Path)) -> Self {
-        let folder = tempfile::tempdir_in(place).unwrap();
-        fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        fs::create_dir(folder.path().join("state")).unwrap();
-        fill(&folder.path().join("state"));
-        Self::in_folder(folder, names)
+        let directory = tempfile::tempdir_in(place).unwrap();
+        fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        fs::create_dir(directory.path().join("state")).unwrap();
+        fill(&directory.path().join("state"));
+        Self::in_directory(directory, names)
     }
 
-    fn in_folder(folder: TempDir, names: &[&str]) -> Self {
-        Self::launched_by(launcher(), folder, &Switches::without(names.iter().copied()).unwrap())
+    fn in_directory(directory: TempDir, names: &[&str]) -> Self {
+        Self::launched_by(launcher(), directory, &Switches::without(names.iter().copied()).unwrap())
     }
 
-    fn launched_by(launcher: Launcher, folder: TempDir, switches: &Switches) -> Self {
-        let outside = fs::canonicalize(folder.path()).unwrap().join("outside");
+    fn launched_by(launcher: Launcher, directory: TempDir, switches: &Switches) -> Self {
+        let outside = fs::canonicalize(directory.path()).unwrap().join("outside");
         fs::create_dir(&outside).unwrap();
-        let host = Host::open(&folder.path().join("state"), switches, launcher).unwrap();
+        let host = Host::open(&directory.path().join("state"), switches, launcher).unwrap();
         let roots = host.roots("pools/ci/workers/w-1").unwrap();
-        Self { outside, roots, folder: Some(folder) }
+        Self { outside, roots, folder: Some(directory) }
     }
 
     /// Reopens the host with the named capabilities disabled, as a restarted agent would, and returns the same worker.
@@ -163,7 +163,7 @@ impl Drop for Bench {
             assert!(std::thread::panicking() || !groups.exists(), "groups are left at {}", groups.display());
         }
         if let Some(users) = self.roots.host().users() {
-            users.disclaim();
+            users.release_claim();
         }
         self.folder.take().map(TempDir::close);
     }

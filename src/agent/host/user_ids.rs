@@ -38,21 +38,21 @@ use crate::os::file_lock::Lock;
 use crate::os::{file_lock, record};
 
 /// The directory in which all agents on a host record their claimed ranges.
-pub(super) const CLAIMS: &str = "/var/lib/remuda/uids";
+pub(super) const SHARED_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
 /// How long to wait for the lock on the claims. Another agent holds it only briefly, unless that agent is suspended.
-const LOCKED: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An agent's range of user IDs and their assignment to workers, backed by `users.json`.
 #[derive(Debug)]
 pub(crate) struct UserIds {
     file: PathBuf,
-    record: Mutex<Record>,
+    record: Mutex<UserIdRecord>,
     #[cfg(test)]
     claims: PathBuf,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct UserIdRecord {
     instance: String,
     #[serde(flatten)]
     span: IdRange,
@@ -74,14 +74,14 @@ struct Claim {
 
 impl UserIds {
     /// Claims a range of user IDs. Returns `None` if the agent is not root or dedicated users are disabled.
-    pub(crate) fn where_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
+    pub(crate) fn claim_if_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
         let possible = switches.allows("root") && switches.allows("own-uid") && rustix::process::geteuid().is_root();
         if !possible {
             return Ok(None);
         }
-        let ground = IdSpace::look()?;
-        let (claims, lock) = lock_claims(Path::new(CLAIMS), state)?;
-        Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &ground).map(Some)
+        let id_space = IdSpace::read_from_host()?;
+        let (claims, lock) = lock_claims(Path::new(SHARED_CLAIMS_DIR), state)?;
+        Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
     }
 
     /// Claims a range for the agent with this state directory.
@@ -93,49 +93,49 @@ impl UserIds {
         _lock: &File,
         state: &Path,
         (instance, configured): (&str, Option<u32>),
-        ground: &IdSpace,
+        id_space: &IdSpace,
     ) -> io::Result<Self> {
         let file = state.join("users.json");
-        let before = record::read::<Record>(&file)?.filter(|record| record.instance == instance);
+        let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
         let others = others(claims, instance)?;
         let free =
-            |range: &Range<u64>| ground.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range));
+            |range: &Range<u64>| id_space.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range));
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
-            None => before.iter().map(|record| record.span).chain(ground.candidate_ranges(instance)).collect(),
+            None => before.iter().map(|record| record.span).chain(id_space.candidate_ranges(instance)).collect(),
         };
         // The sort is stable, so the agent's current range comes first among equally good ones.
-        candidates.sort_by_key(|span| (!ground.stays_free(&span.range()), !span.is_packable()));
+        candidates.sort_by_key(|span| (!id_space.stays_free(&span.range()), !span.fits_in_ustar()));
         candidates.retain(|span| span.range().end <= 1 << 31);
-        let none = || {
-            let words = match configured {
+        let no_free_range = || {
+            let message = match configured {
                 Some(first) => format!(
                     "some of the {} user ids from {first} on (setting `uids_from`) are in use, or do not exist here",
                     IdRange::from(first).count
                 ),
                 None => "no range of user ids is free".to_owned(),
             };
-            io::Error::new(io::ErrorKind::AddrInUse, words)
+            io::Error::new(io::ErrorKind::AddrInUse, message)
         };
-        let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(none)?;
+        let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(no_free_range)?;
         let claim = Claim { instance: instance.to_owned(), state: state.to_path_buf(), count: span.count };
-        let place = claims.join(span.first.to_string());
-        if record::read::<Claim>(&place).ok().flatten().as_ref() != Some(&claim) {
-            record::write(&place, &claim)?;
+        let claim_path = claims.join(span.first.to_string());
+        if record::read::<Claim>(&claim_path).ok().flatten().as_ref() != Some(&claim) {
+            record::write(&claim_path, &claim)?;
         }
-        let mut now = match before.clone() {
+        let mut updated = match before.clone() {
             Some(before) if before.span == span => before,
             Some(before) => before.moved_to(span),
-            None => Record { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
+            None => UserIdRecord { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
         };
         // Give up old IDs that have since been assigned to another user, whose files must not be mistaken for a job's.
-        now.held.retain(|_, number| free(&(u64::from(*number)..u64::from(*number) + 1)));
-        if before.as_ref() != Some(&now) {
-            record::write(&file, &now)?;
+        updated.held.retain(|_, uid| free(&(u64::from(*uid)..u64::from(*uid) + 1)));
+        if before.as_ref() != Some(&updated) {
+            record::write(&file, &updated)?;
         }
         Ok(Self {
             file,
-            record: Mutex::new(now),
+            record: Mutex::new(updated),
             #[cfg(test)]
             claims: claims.to_path_buf(),
         })
@@ -144,15 +144,15 @@ impl UserIds {
     /// Returns a worker's user ID, assigning one on first use.
     pub(crate) fn of(&self, worker: &str) -> io::Result<u32> {
         let mut record = self.record();
-        if let Some(number) = record.number_of(worker) {
-            return Ok(number);
+        if let Some(uid) = record.uid_of(worker) {
+            return Ok(uid);
         }
-        let mut with = record.clone();
-        let number = with.give(worker)?;
+        let mut updated = record.clone();
+        let uid = updated.assign_id(worker)?;
         // Save the ID before it is used, so that it is never assigned twice.
-        record::write(&self.file, &with)?;
-        *record = with;
-        Ok(number)
+        record::write(&self.file, &updated)?;
+        *record = updated;
+        Ok(uid)
     }
 
     /// Returns the worker's ID if it is from an earlier range.
@@ -164,11 +164,11 @@ impl UserIds {
     /// by the old ID can remain.
     pub(crate) fn renew(&self, worker: &str) -> io::Result<()> {
         let mut record = self.record();
-        let mut with = record.clone();
-        if with.held.remove(worker).is_some() {
-            with.give(worker)?;
-            record::write(&self.file, &with)?;
-            *record = with;
+        let mut updated = record.clone();
+        if updated.held.remove(worker).is_some() {
+            updated.assign_id(worker)?;
+            record::write(&self.file, &updated)?;
+            *record = updated;
         }
         Ok(())
     }
@@ -178,43 +178,43 @@ impl UserIds {
         self.record().span.first
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
+    fn record(&self) -> MutexGuard<'_, UserIdRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Record {
+impl UserIdRecord {
     /// Switches to a new range. All workers keep their current IDs for now.
     fn moved_to(self, span: IdRange) -> Self {
         let mut held = self.held;
-        let given = self.given.into_iter().filter(|(_, place)| *place < self.span.count);
-        held.extend(given.map(|(worker, place)| (worker, self.span.first + place)));
+        let given = self.given.into_iter().filter(|(_, offset)| *offset < self.span.count);
+        held.extend(given.map(|(worker, offset)| (worker, self.span.first + offset)));
         Self { instance: self.instance, span, given: BTreeMap::new(), held }
     }
 
-    fn number_of(&self, worker: &str) -> Option<u32> {
-        let given = || self.given.get(worker).map(|place| self.span.first + place);
+    fn uid_of(&self, worker: &str) -> Option<u32> {
+        let given = || self.given.get(worker).map(|offset| self.span.first + offset);
         self.held.get(worker).copied().or_else(given)
     }
 
-    fn give(&mut self, worker: &str) -> io::Result<u32> {
+    fn assign_id(&mut self, worker: &str) -> io::Result<u32> {
         let taken: BTreeSet<u32> = self.given.values().copied().collect();
         let held: BTreeSet<u32> = self.held.values().copied().collect();
         // The first ID is reserved for containment tests. Start at a pseudo-random offset, because agents in containers
         // may unknowingly share a range.
-        let (places, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
-        let mut places = (0..places).map(|next| 1 + (begin % places + next) % places);
-        let place = places.find(|place| !taken.contains(place) && !held.contains(&(self.span.first + place)));
-        let place = place.ok_or_else(|| io::Error::other("all user ids for jobs are taken by other workers"))?;
-        self.given.insert(worker.to_owned(), place);
-        Ok(self.span.first + place)
+        let (offsets, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
+        let mut offsets = (0..offsets).map(|next| 1 + (begin % offsets + next) % offsets);
+        let offset = offsets.find(|offset| !taken.contains(offset) && !held.contains(&(self.span.first + offset)));
+        let offset = offset.ok_or_else(|| io::Error::other("all user ids for jobs are taken by other workers"))?;
+        self.given.insert(worker.to_owned(), offset);
+        Ok(self.span.first + offset)
     }
 }
 
 /// Returns the user ID recorded for a worker, even if the range has since been claimed by someone else.
 pub(super) fn recorded(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
-    let record = record::read::<Record>(&state.join("users.json"))?.filter(|record| record.instance == instance);
-    Ok(record.and_then(|record| record.number_of(worker)))
+    let record = record::read::<UserIdRecord>(&state.join("users.json"))?.filter(|record| record.instance == instance);
+    Ok(record.and_then(|record| record.uid_of(worker)))
 }
 
 /// Locks the shared claims directory and returns its path and the lock.
@@ -236,7 +236,7 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
 fn lock_in(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
     let lock = record::private(&claims.join("lock"))?;
-    file_lock::lock(&lock, Lock::Exclusive, LOCKED)?;
+    file_lock::lock(&lock, Lock::Exclusive, LOCK_TIMEOUT)?;
     Ok(lock)
 }
 
@@ -270,10 +270,10 @@ impl Claim {
 
     /// Returns `true` if the claiming agent's record still uses this range, or cannot be read.
     fn holds(&self, first: u32) -> bool {
-        match record::read::<Record>(&self.state.join("users.json")) {
+        match record::read::<UserIdRecord>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {
                 let span = self.span(first);
-                record.span.first == first || record.held.values().any(|number| span.has(*number))
+                record.span.first == first || record.held.values().any(|uid| span.contains(*uid))
             }
             Ok(_) => false,
             Err(_) => true,
@@ -284,7 +284,7 @@ impl Claim {
 /// Lets tests release their range so that they leave nothing behind.
 #[cfg(test)]
 impl UserIds {
-    pub(crate) fn disclaim(&self) {
+    pub(crate) fn release_claim(&self) {
         let _ = fs::remove_file(&self.file);
         let _ = fs::remove_file(self.claims.join(self.spare().to_string()));
     }
@@ -296,17 +296,17 @@ mod tests {
 
     use super::*;
 
-    struct Place {
-        folder: tempfile::TempDir,
+    struct TestHost {
+        directory: tempfile::TempDir,
     }
 
-    impl Place {
+    impl TestHost {
         fn new() -> Self {
-            Self { folder: tempfile::tempdir().unwrap() }
+            Self { directory: tempfile::tempdir().unwrap() }
         }
 
         fn state(&self, agent: &str) -> PathBuf {
-            let state = self.folder.path().join(agent);
+            let state = self.directory.path().join(agent);
             fs::create_dir_all(&state).unwrap();
             state
         }
@@ -315,48 +315,48 @@ mod tests {
             self.claim_on(&IdSpace::without(taken), agent, configured)
         }
 
-        fn claim_on(&self, ground: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
-            let claims = self.folder.path().join("claims");
+        fn claim_on(&self, id_space: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
+            let claims = self.directory.path().join("claims");
             let lock = lock_in(&claims)?;
-            UserIds::claim_in(&claims, &lock, &self.state(agent), (agent, configured), ground)
+            UserIds::claim_in(&claims, &lock, &self.state(agent), (agent, configured), id_space)
         }
     }
 
     #[test]
     fn agents_of_a_host_never_share_a_range() {
-        let place = Place::new();
-        let span = place.claim("one", None, &[]).unwrap().record().span;
+        let host = TestHost::new();
+        let span = host.claim("one", None, &[]).unwrap().record().span;
         let first = span.first;
-        assert!(span.is_packable());
-        assert_eq!(place.claim("one", None, &[]).unwrap().spare(), first, "it keeps its range");
+        assert!(span.fits_in_ustar());
+        assert_eq!(host.claim("one", None, &[]).unwrap().spare(), first, "it keeps its range");
         // A configured range must not overlap the other agent's range, even partially.
         for clash in [first, first + 1, first - 1] {
-            assert!(place.claim("two", Some(clash), &[]).is_err(), "{clash}");
+            assert!(host.claim("two", Some(clash), &[]).is_err(), "{clash}");
         }
-        assert!(place.claim("two", Some(first + span.count), &[]).is_ok());
+        assert!(host.claim("two", Some(first + span.count), &[]).is_ok());
         // An agent whose state directory is gone loses its claim.
-        fs::remove_dir_all(place.folder.path().join("one")).unwrap();
-        fs::remove_dir_all(place.folder.path().join("two")).unwrap();
-        assert_eq!(place.claim("three", Some(first), &[]).unwrap().spare(), first);
+        fs::remove_dir_all(host.directory.path().join("one")).unwrap();
+        fs::remove_dir_all(host.directory.path().join("two")).unwrap();
+        assert_eq!(host.claim("three", Some(first), &[]).unwrap().spare(), first);
         // A new agent with the old name gets a different range.
-        assert_ne!(place.claim("one", None, &[]).unwrap().spare(), first);
+        assert_ne!(host.claim("one", None, &[]).unwrap().spare(), first);
     }
 
     #[test]
-    fn a_claim_that_is_removed_meanwhile_keeps_no_agent_from_its_range() {
-        let place = Place::new();
+    fn concurrent_claim_removal_does_not_fail_other_agents() {
+        let host = TestHost::new();
         std::thread::scope(|scope| {
             for agent in ["one", "two", "three", "four"] {
-                let place = &place;
-                scope.spawn(move || (0..150).for_each(|_| place.claim(agent, None, &[]).unwrap().disclaim()));
+                let host = &host;
+                scope.spawn(move || (0..150).for_each(|_| host.claim(agent, None, &[]).unwrap().release_claim()));
             }
         });
     }
 
     #[test]
-    fn an_agent_that_may_not_write_where_others_claim_keeps_its_claim_to_itself() {
-        let place = Place::new();
-        let (state, shared) = (place.state("one"), place.folder.path().join("shared"));
+    fn falls_back_to_a_private_claims_directory() {
+        let host = TestHost::new();
+        let (state, shared) = (host.state("one"), host.directory.path().join("shared"));
         assert_eq!(lock_claims(&shared, &state).unwrap().0, shared);
         if rustix::mount::mount("tmpfs", &shared, "tmpfs", rustix::mount::MountFlags::RDONLY, c"").is_err() {
             return crate::host::trial::skip("no right to mount");
@@ -367,79 +367,79 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_the_host_gave_out_are_left_alone() {
-        let drawn = u64::from(Place::new().claim("one", None, &[]).unwrap().spare());
-        let other = Place::new();
-        let joe = drawn + 7..drawn + 8;
-        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().spare()), drawn);
-        let first = u32::try_from(drawn).unwrap();
-        let containers = drawn - 1..drawn + 65_535;
+    fn avoids_ids_that_the_host_has_assigned() {
+        let picked = u64::from(TestHost::new().claim("one", None, &[]).unwrap().spare());
+        let other = TestHost::new();
+        let joe = picked + 7..picked + 8;
+        assert_ne!(u64::from(other.claim("one", None, from_ref(&joe)).unwrap().spare()), picked);
+        let first = u32::try_from(picked).unwrap();
+        let containers = picked - 1..picked + 65_535;
         assert!(other.claim("two", Some(first), from_ref(&containers)).is_err());
         assert!(other.claim("two", Some((1 << 31) - 1), &[]).is_err(), "past the end");
     }
 
     #[test]
-    fn an_agent_makes_room_for_pods_on_a_host_that_became_a_node() {
-        let place = Place::new();
+    fn moves_its_range_when_the_host_becomes_a_kubernetes_node() {
+        let host = TestHost::new();
         let worker = "pools/ci/workers/a";
-        let number = place.claim("one", None, &[]).unwrap().of(worker).unwrap();
-        assert!(number < 1 << 21);
+        let uid = host.claim("one", None, &[]).unwrap().of(worker).unwrap();
+        assert!(uid < 1 << 21);
         let pod = 65_536..131_072;
-        for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(number)))] {
-            let users = place.claim_on(&IdSpace::of_node(pods), "one", None).unwrap();
+        for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
+            let users = host.claim_on(&IdSpace::on_kubernetes_node(pods), "one", None).unwrap();
             assert!(users.spare() >= 0x7000_0000, "{}: pods will have that", users.spare());
             // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
-            assert_eq!(users.of(worker).unwrap() == number, keeps);
+            assert_eq!(users.of(worker).unwrap() == uid, keeps);
         }
         // An explicitly configured range is respected.
-        assert_eq!(place.claim_on(&IdSpace::of_node(&[]), "two", Some(200_000)).unwrap().spare(), 200_000);
+        assert_eq!(host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().spare(), 200_000);
     }
 
     #[test]
-    fn a_worker_keeps_its_number_and_shares_it_with_nobody() {
-        let place = Place::new();
-        let users = place.claim("one", None, &[]).unwrap();
+    fn worker_ids_are_stable_and_unique() {
+        let host = TestHost::new();
+        let users = host.claim("one", None, &[]).unwrap();
         let (a, b) = (users.of("pools/ci/workers/a").unwrap(), users.of("pools/ci/workers/b").unwrap());
         assert!(a != b && a != users.spare() && b != users.spare());
-        let again = place.claim("one", None, &[]).unwrap();
+        let again = host.claim("one", None, &[]).unwrap();
         assert_eq!((again.of("pools/ci/workers/b").unwrap(), again.of("pools/ci/workers/a").unwrap()), (b, a));
     }
 
     #[test]
-    fn workers_of_an_older_release_keep_their_numbers_until_they_are_renewed() {
-        let place = Place::new();
-        let state = place.state("one");
+    fn ids_from_an_older_release_are_kept_until_renewed() {
+        let host = TestHost::new();
+        let state = host.state("one");
         let old = r#"{"instance":"one","first":1894318080,"given":{"pools/ci/workers/a":1,"pools/ci/workers/b":2}}"#;
         fs::write(state.join("users.json"), old).unwrap();
-        let claims = place.folder.path().join("claims");
+        let claims = host.directory.path().join("claims");
         fs::create_dir(&claims).unwrap();
         let claim = format!(r#"{{"instance":"one","state":{state:?}}}"#);
         fs::write(claims.join("1894318080"), claim).unwrap();
 
         for _ in 0..2 {
-            let users = place.claim("one", None, &[]).unwrap();
+            let users = host.claim("one", None, &[]).unwrap();
             let [a, b, c] = ["a", "b", "c"].map(|worker| users.of(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
             assert!(c < 1 << 21 && users.spare() < 1 << 21, "{c}");
         }
         // The whole old range stays claimed while any worker has an ID in it.
-        assert!(place.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
-        let users = place.claim("one", None, &[]).unwrap();
+        assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
+        let users = host.claim("one", None, &[]).unwrap();
         for worker in ["pools/ci/workers/a", "pools/ci/workers/b"] {
             assert!(users.held(worker).is_some());
             users.renew(worker).unwrap();
             assert!(users.held(worker).is_none() && users.of(worker).unwrap() < 1 << 21);
         }
-        assert!(place.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
+        assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
     }
 
     #[test]
-    fn a_number_that_became_somebody_elses_is_given_up_at_once() {
-        let place = Place::new();
-        let users = place.claim("one", Some(1 << 20), &[]).unwrap();
+    fn id_assigned_to_another_user_is_replaced_immediately() {
+        let host = TestHost::new();
+        let users = host.claim("one", Some(1 << 20), &[]).unwrap();
         let worker = "pools/ci/workers/a";
-        let number = users.of(worker).unwrap();
-        let joe = u64::from(number)..u64::from(number) + 1;
-        assert_ne!(place.claim("one", None, from_ref(&joe)).unwrap().of(worker).unwrap(), number);
+        let uid = users.of(worker).unwrap();
+        let joe = u64::from(uid)..u64::from(uid) + 1;
+        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().of(worker).unwrap(), uid);
     }
 }

@@ -59,13 +59,13 @@ pub trait Cleaner: Send + Sync + 'static {
 }
 
 /// The cause of a cleaning run that starts because an operator resumed the worker.
-const RESUMED: &str = "RESUMED";
+const RESUMED_CAUSE: &str = "RESUMED";
 
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
     /// Wakes the background task that deletes set-aside files.
-    deletes: Arc<Notify>,
+    deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
     templates: Arc<Templates>,
     /// The highest token at which each worker was available or leased.
@@ -76,12 +76,12 @@ impl HostCleaner {
     /// Creates the cleaner and spawns its background tasks on `tasks`. They delete set-aside files and maintain caches
     /// and templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
-        let deletes = Arc::new(Notify::new());
-        tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletes), stop.clone()));
+        let deletion_wakeup = Arc::new(Notify::new());
+        tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletion_wakeup), stop.clone()));
         let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
-        let templates = Templates::new(host, &deletes, tasks, stop);
-        Arc::new(Self { host: Arc::clone(host), deletes, caches, templates, passed: Mutex::default() })
+        let templates = Templates::new(host, &deletion_wakeup, tasks, stop);
+        Arc::new(Self { host: Arc::clone(host), deletion_wakeup, caches, templates, passed: Mutex::default() })
     }
 }
 
@@ -93,8 +93,8 @@ impl Cleaner for HostCleaner {
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
         let (roots, worker) = (self.host.roots(worker), worker.to_owned());
-        let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED);
-        let (job, deletes, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletes), Arc::clone(&self.caches));
+        let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED_CAUSE);
+        let (job, deletion_wakeup, caches) = (assigned.job_id.clone(), Arc::clone(&self.deletion_wakeup), Arc::clone(&self.caches));
         let templates = Arc::clone(&self.templates);
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {
@@ -110,25 +110,25 @@ impl Cleaner for HostCleaner {
             if plan.root.is_some() && lease::has_failed(&roots) {
                 templates.doubt(roots.pool());
             }
-            let looked = roots.clone();
-            let decided = tokio::task::spawn_blocking(move || {
-                if resumed && let Err(error) = baseline::accept_named(&looked) {
+            let worker_roots = roots.clone();
+            let prepared = tokio::task::spawn_blocking(move || {
+                if resumed && let Err(error) = baseline::accept_named(&worker_roots) {
                     tracing::warn!(
-                        worker = looked.worker(),
+                        worker = worker_roots.worker(),
                         %error,
                         "cannot save the leftovers that the operator accepted; they will be reported again"
                     );
                 }
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
                 // be trusted.
-                let had_job = |epoch: &u64| supervisor::is_prepared(&looked.lease(*epoch)).unwrap_or(true);
-                let was_left = resumed && looked.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if was_left && let Err(error) = folders::caches::drop_all(&looked) {
-                    tracing::warn!(worker = looked.worker(), %error, "cannot drop the worker's caches");
+                let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
+                let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
+                if kept_job_files && let Err(error) = folders::caches::drop_all(&worker_roots) {
+                    tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
-                oom::begin(&looked, resumed, passed)
+                oom::begin(&worker_roots, resumed, passed)
             });
-            if let Err(error) = decided.await.map_err(std::io::Error::other).flatten() {
+            if let Err(error) = prepared.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
@@ -140,12 +140,12 @@ impl Cleaner for HostCleaner {
             }
             if !cancel.is_cancelled()
                 && receipt.as_ref().is_ok_and(is_clean)
-                && let Err(error) = make_root_ahead(&templates, &plan, &target)
+                && let Err(error) = prepare_next_root(&templates, &plan, &target)
             {
                 tracing::warn!(worker, %error, "cannot prepare the next job's root in advance");
             }
             caches.request_trim(&roots, plan.cache_bytes);
-            deletes.notify_one();
+            deletion_wakeup.notify_one();
             receipt.inspect_err(|why| tracing::info!(worker, run, ?why, "cleaning run ended without a receipt")).ok()
         })
     }
@@ -156,7 +156,7 @@ impl Cleaner for HostCleaner {
             if let Err(error) = lease::discard_ahead(&roots) {
                 tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
             }
-            self.deletes.notify_one();
+            self.deletion_wakeup.notify_one();
         }
     }
 
@@ -188,9 +188,9 @@ impl Cleaner for HostCleaner {
 }
 
 fn kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
-    let of =
+    let to_kills =
         |measures: &v1::Measures| oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
-    receipt.measures.as_ref().map(of).unwrap_or_default()
+    receipt.measures.as_ref().map(to_kills).unwrap_or_default()
 }
 
 /// Returns `true` if every step succeeded and no job has declared the worker unfit.
@@ -200,7 +200,7 @@ fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
 
 /// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
 /// demand.
-fn make_root_ahead(
+fn prepare_next_root(
     templates: &Arc<Templates>,
     plan: &v1::CleaningPlan,
     Target { roots, run, .. }: &Target,

@@ -72,21 +72,21 @@ mod limits {
 
     /// The maximum number of named executions per lease. Every search for the lease's processes reads one record per
     /// execution.
-    pub(super) const EXECUTIONS: usize = 10_000;
+    pub(super) const MAX_EXECUTIONS: usize = 10_000;
     /// The maximum length of an execution ID, in bytes.
-    pub(super) const ID: usize = 64;
+    pub(super) const MAX_ID_BYTES: usize = 64;
     /// The valid range for a terminal's rows and columns, which the kernel stores in 16 bits.
-    pub(super) const TERMINAL: RangeInclusive<u32> = 1..=65_535;
+    pub(super) const TERMINAL_SIZE_RANGE: RangeInclusive<u32> = 1..=65_535;
     /// How long a supervisor may take to exit after the last process of its job.
-    pub(super) const ENDING: Duration = Duration::from_secs(1);
+    pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
     /// The number of output messages buffered for a slow reader. Further output stays in the files.
-    pub(super) const PARTS: usize = 4;
+    pub(super) const OUTPUT_BUFFER_MESSAGES: usize = 4;
     /// The maximum size of a command and its environment, in bytes. The operating system's limit is about 2 MiB.
-    pub(super) const COMMAND: usize = 1 << 20;
+    pub(super) const MAX_COMMAND_BYTES: usize = 1 << 20;
     /// The maximum length of a path in bytes, which is the kernel's limit.
-    pub(super) const PATH: usize = 4096;
+    pub(super) const MAX_PATH_BYTES: usize = 4096;
     /// The maximum size of one chunk of input, in bytes.
-    pub(super) const INPUT: usize = 1 << 20;
+    pub(super) const MAX_INPUT_BYTES: usize = 1 << 20;
 }
 
 /// The implementation of the agent's execution and output services.
@@ -107,7 +107,7 @@ pub struct Executions {
 }
 
 /// An execution that the caller is authorized to access.
-struct Reached {
+struct AuthorizedExecution {
     execution: LeasePaths,
     /// The visit that authorizes the caller, or `None` if the caller holds the lease.
     visit: Option<Arc<Visit>>,
@@ -134,8 +134,8 @@ pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<
 
 impl Executions {
     fn handle(&self, proof: &LeaseProof) -> Result<&WorkerHandle, Status> {
-        let words = "this agent does not serve that worker";
-        let absent = || refused(Code::NotFound, "WORKER_NOT_FOUND", words, &[("worker", &proof.worker)]);
+        let message = "this agent does not serve that worker";
+        let absent = || refused(Code::NotFound, "WORKER_NOT_FOUND", message, &[("worker", &proof.worker)]);
         self.workers.handle(&proof.worker).ok_or_else(absent)
     }
 
@@ -154,23 +154,23 @@ impl Executions {
             let Ok(roots) = self.host.roots(&handle.name) else { continue };
             for epoch in roots.epochs().unwrap_or_default() {
                 self.end_commands(&handle.name, epoch, supervisor::commands::VISITOR).await;
-                self.take_up(&roots.lease(epoch));
+                self.resume_detached(&roots.lease(epoch));
             }
         }
     }
 
     /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
-    async fn authorize(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<Reached, Status> {
+    async fn authorize(&self, Subject { proof, id }: Subject<'_>, assigned: &AssignedLease) -> Result<AuthorizedExecution, Status> {
         let visit = self.visit(proof).await?;
-        let of_visitor = match &visit {
+        let visitor_id = match &visit {
             Some(visit) => Some(visit.id_of(id)?),
-            None => prove(proof, &assigned.secret_sha256).map(|()| None)?,
+            None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
         };
-        Ok(Reached { execution: self.lease(&proof.worker, proof.epoch, of_visitor.as_deref().or(id))?, visit })
+        Ok(AuthorizedExecution { execution: self.lease(&proof.worker, proof.epoch, visitor_id.as_deref().or(id))?, visit })
     }
 
     /// Authorizes access to an execution of the lease that is currently open.
-    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, Reached), Status> {
+    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
         let handle = self.handle(subject.proof)?;
         let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
         let reached = self.authorize(subject, &assigned).await?;
@@ -182,7 +182,7 @@ impl Executions {
 
     /// Like [`Self::open`], but also requires that the execution has been started.
     async fn running(&self, subject: Subject<'_>) -> Result<LeasePaths, Status> {
-        let (.., Reached { execution, .. }) = self.open(subject).await?;
+        let (.., AuthorizedExecution { execution, .. }) = self.open(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
         }
@@ -190,7 +190,7 @@ impl Executions {
     }
 
     /// Authorizes reading an execution of the open lease or of the most recent one, whose output may still exist.
-    async fn readable(&self, subject: Subject<'_>) -> Result<Reached, Status> {
+    async fn readable(&self, subject: Subject<'_>) -> Result<AuthorizedExecution, Status> {
         let handle = self.handle(subject.proof)?;
         let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
         let assigned = match last {
@@ -218,10 +218,10 @@ impl Executions {
         }
         match executions::digest(lease).map_err(|error| failed(&error))? {
             Some(known) if known != digest => return Ok(JobVerdict::Another),
-            None if executions::all(lease).len() > limits::EXECUTIONS => {
-                let words =
-                    format!("{} commands were started under this lease, which is the limit", limits::EXECUTIONS);
-                return Err(refused(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &words, &[]));
+            None if executions::all(lease).len() > limits::MAX_EXECUTIONS => {
+                let message =
+                    format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
+                return Err(refused(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
             }
             Some(_) | None => {}
         }
@@ -229,7 +229,7 @@ impl Executions {
     }
 
     /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
-    fn start_apart(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
+    fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
         let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
         Box::pin(async move { starting.await.map_err(|error| failed(&io::Error::other(error)))? })
@@ -243,7 +243,7 @@ impl Executions {
             return Err(refusal::stopping());
         }
         let subject = Subject { proof: &proof, id: id.as_deref() };
-        let (handle, assigned, Reached { execution: lease, visit }) = self.open(subject).await?;
+        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) = self.open(subject).await?;
         let digest = digest(&request);
         let _gate = handle.gate().await;
         // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
@@ -265,9 +265,9 @@ impl Executions {
         }
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
-            let order =
+            let detached_job =
                 DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.take_over(&lease, order).map_err(|error| failed(&error))?;
+            self.adopt_detached(&lease, detached_job).map_err(|error| failed(&error))?;
         }
         let (command, helper) = work(&request);
         let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
@@ -311,7 +311,7 @@ impl ExecutionService for Executions {
         let (worker, epoch) = lease.map(|l| (l.worker.clone(), l.epoch)).unwrap_or_default();
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
         let (detached, keeps_output) = (request.detach.is_some(), self.host.keeps_output());
-        let attached = self.start_apart(request).await? == StartOutcome::Existing;
+        let attached = self.start_in_task(request).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
             tracing::info!(worker, epoch, id, "job started");
@@ -327,11 +327,11 @@ impl ExecutionService for Executions {
     ) -> Result<Response<Self::AttachExecutionStream>, Status> {
         let request = request.into_inner();
         let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let Reached { execution: lease, visit } = self.readable(subject).await?;
+        let AuthorizedExecution { execution: lease, visit } = self.readable(subject).await?;
         if execution_state(&lease).await? == ExecutionState::None {
             return Err(not_found(subject.proof));
         }
-        let (parts, stream) = mpsc::channel(limits::PARTS);
+        let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let (stop, proof) = (self.stop.clone(), subject.proof.clone());
         tokio::spawn(async move {
             let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
@@ -355,7 +355,7 @@ impl ExecutionService for Executions {
 
     async fn write_input(&self, request: Request<WriteInputRequest>) -> Result<Response<WriteInputResponse>, Status> {
         let request = Arc::new(request.into_inner());
-        let (until, mut look) = (Instant::now() + input::PATIENCE, input::LOOK_FIRST);
+        let (deadline, mut poll_interval) = (Instant::now() + input::WRITE_TIMEOUT, input::MIN_POLL_INTERVAL);
         loop {
             // Authorize on every iteration, because the lease may end while the call waits for the job to read.
             let subject = check::input(&request)?;
@@ -363,11 +363,11 @@ impl ExecutionService for Executions {
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer(&lease, &offered)).await?;
             let OfferedInput { answer, waits } = offered.ok_or_else(|| not_found(proof))?;
-            if !waits || Instant::now() >= until {
+            if !waits || Instant::now() >= deadline {
                 return Ok(Response::new(answer));
             }
             tokio::select! {
-                () = tokio::time::sleep(look) => look = (look * 2).min(input::LOOK_LAST),
+                () = tokio::time::sleep(poll_interval) => poll_interval = (poll_interval * 2).min(input::MAX_POLL_INTERVAL),
                 // The agent is stopping. The client can send the rest to the next agent process.
                 () = self.stop.cancelled() => return Ok(Response::new(answer)),
             }
@@ -443,7 +443,7 @@ impl ExecutionService for Executions {
         let request = request.into_inner();
         let subject = check::named(request.execution.as_ref())?;
         let lease = self.readable(subject).await?.execution;
-        let until = Instant::now() + limits::ENDING;
+        let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         loop {
             let state = execution_state(&lease).await?;
             if state == ExecutionState::None {
@@ -452,17 +452,17 @@ impl ExecutionService for Executions {
             let execution = lease.clone();
             let removed = blocking(move || supervisor::remove_output(&execution)).await?;
             // The exit status is recorded just before the supervisor exits, so wait briefly for the supervisor.
-            if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= until {
+            if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= deadline {
                 return Ok(Response::new(RemoveOutputResponse { removed }));
             }
-            tokio::time::sleep(limits::ENDING / 50).await;
+            tokio::time::sleep(limits::SUPERVISOR_EXIT_TIMEOUT / 50).await;
         }
     }
 }
 
 /// Returns the arguments for a request and the helper that handles them, or `None` if the command is executed directly.
 fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
-    let texts = |words: &[Vec<u8>]| words.iter().map(|word| transfer::to_text(word)).collect();
+    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::to_text(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
         Some(Direction::Receive(files)) => {
@@ -502,13 +502,13 @@ fn status_of(exit: &Exit) -> ExitStatus {
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
 }
 
-fn prove(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
+fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
     let hash: [u8; 32] = Sha256::digest(&proof.secret).into();
     if hash[..] == *secret_sha256 {
         return Ok(());
     }
-    let words = "the secret does not belong to this lease";
-    Err(refused(Code::PermissionDenied, "WRONG_SECRET", words, &[("worker", &proof.worker)]))
+    let message = "the secret does not belong to this lease";
+    Err(refused(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
 }
 
 /// Returns a digest of a request, excluding its lease proof, so that a retry of the same request can be recognized.
@@ -546,21 +546,21 @@ fn digest(request: &ExecuteRequest) -> String {
 }
 
 fn exists(proof: &LeaseProof, id: Option<&str>) -> Status {
-    let words = match id {
+    let message = match id {
         None => "another job was started under this lease; give further commands an id".to_owned(),
         Some(id) => format!("another command was started as `{id}` under this lease"),
     };
-    refused(Code::AlreadyExists, "EXECUTION_EXISTS", &words, &[("worker", &proof.worker)])
+    refused(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
 }
 
 fn not_found(proof: &LeaseProof) -> Status {
-    let words = "no such command was started under this lease, or its files have been removed";
-    refused(Code::NotFound, "EXECUTION_NOT_FOUND", words, &[("worker", &proof.worker)])
+    let message = "no such command was started under this lease, or its files have been removed";
+    refused(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
 }
 
 fn interrupted(proof: &LeaseProof) -> Status {
-    let words = "the job of this lease was lost: return the worker";
-    refused(Code::FailedPrecondition, "INTERRUPTED", words, &[("worker", &proof.worker)])
+    let message = "the job of this lease was lost: return the worker";
+    refused(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
 }
 
 fn lost(why: &str) -> Status {

@@ -42,35 +42,35 @@ pub(super) fn named(execution: Option<&NamedExecution>) -> Result<Subject<'_>, S
 
 /// Validates a request to resize a terminal.
 pub(super) fn resize(execution: Option<&NamedExecution>, size: Option<TerminalSize>) -> Result<Subject<'_>, Status> {
-    let mut wrong = FieldViolations::new();
+    let mut violations = FieldViolations::new();
     match size {
-        Some(size) => judge_size(size, ["size.rows", "size.columns"], &mut wrong),
-        None => wrong.push(("size", "must be set".to_owned())),
+        Some(size) => validate_size(size, ["size.rows", "size.columns"], &mut violations),
+        None => violations.push(("size", "must be set".to_owned())),
     }
-    finish_named(execution, wrong)
+    finish_named(execution, violations)
 }
 
-fn judge_size(size: TerminalSize, fields: [&'static str; 2], wrong: &mut FieldViolations) {
+fn validate_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut FieldViolations) {
     let bad =
-        fields.into_iter().zip([size.rows, size.columns]).filter(|(_, number)| !limits::TERMINAL.contains(number));
-    wrong.extend(bad.map(|(field, _)| (field, "must be from 1 to 65535".to_owned())));
+        fields.into_iter().zip([size.rows, size.columns]).filter(|(_, number)| !limits::TERMINAL_SIZE_RANGE.contains(number));
+    violations.extend(bad.map(|(field, _)| (field, "must be from 1 to 65535".to_owned())));
 }
 
 /// Validates a request to start a command.
 pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
-    let mut wrong = FieldViolations::new();
+    let mut violations = FieldViolations::new();
     if request.command.first().is_none_or(String::is_empty) {
-        wrong.push(("command", "must not be empty".to_owned()));
+        violations.push(("command", "must not be empty".to_owned()));
     }
     if request.command.iter().any(|word| word.contains('\0')) {
-        wrong.push(("command", "must not contain zero bytes".to_owned()));
+        violations.push(("command", "must not contain zero bytes".to_owned()));
     }
     let bad_name = |name: &String| name.is_empty() || name.contains(['=', '\0']);
     if request.env.iter().any(|(name, value)| bad_name(name) || value.contains('\0')) {
-        wrong.push(("env", "must not have empty names, names with `=`, or zero bytes".to_owned()));
+        violations.push(("env", "must not have empty names, names with `=`, or zero bytes".to_owned()));
     }
     let env: usize = request.env.iter().map(|(name, value)| name.len() + value.len()).sum();
-    judge_copy(request, &mut wrong);
+    validate_copy(request, &mut violations);
     let paths = match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => &files.paths[..],
         Some(Direction::Receive(files)) => std::slice::from_ref(&files.path),
@@ -78,81 +78,81 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
         Some(Direction::Project(_)) | None => &[],
     };
     let bytes: usize = request.command_bytes.iter().chain(paths).map(Vec::len).sum();
-    if request.command.iter().map(String::len).sum::<usize>() + bytes + env > limits::COMMAND {
-        wrong.push(("command", format!("must have at most {} bytes, the environment included", limits::COMMAND)));
+    if request.command.iter().map(String::len).sum::<usize>() + bytes + env > limits::MAX_COMMAND_BYTES {
+        violations.push(("command", format!("must have at most {} bytes, the environment included", limits::MAX_COMMAND_BYTES)));
     }
-    if !request.folder.is_empty() && (request.folder.len() > limits::PATH || !is_below(request.folder.as_bytes())) {
-        wrong.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
+    if !request.folder.is_empty() && (request.folder.len() > limits::MAX_PATH_BYTES || !is_below(request.folder.as_bytes())) {
+        violations.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
     if let Some(detach) = &request.detach {
         if request.execution.is_some() || request.input {
-            wrong.push(("detach", "is only for the lease's own command, without input".to_owned()));
+            violations.push(("detach", "is only for the lease's own command, without input".to_owned()));
         }
         let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
-        if !detach.results.iter().all(is_result) || detach.results.iter().map(Vec::len).sum::<usize>() > limits::COMMAND
+        if !detach.results.iter().all(is_result) || detach.results.iter().map(Vec::len).sum::<usize>() > limits::MAX_COMMAND_BYTES
         {
-            wrong.push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
+            violations.push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
         }
     }
     if let Some(size) = request.terminal {
-        judge_size(size, ["terminal.rows", "terminal.columns"], &mut wrong);
+        validate_size(size, ["terminal.rows", "terminal.columns"], &mut violations);
         if request.execution.is_none() {
-            wrong.push(("terminal", "is only for a command with an id".to_owned()));
+            violations.push(("terminal", "is only for a command with an id".to_owned()));
         }
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
+    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates the `command_bytes` and `copy` fields, which replace the plain command.
-fn judge_copy(request: &ExecuteRequest, wrong: &mut FieldViolations) {
+fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
     let is_bad = |word: &Vec<u8>| word.contains(&0);
     if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
-        wrong.push(("command_bytes", "must name a program, without zero bytes".to_owned()));
+        violations.push(("command_bytes", "must name a program, without zero bytes".to_owned()));
     }
     let is_result = |path: &[u8]| path.is_empty() || is_below(path);
     let Some(copy) = &request.copy else { return };
     match &copy.direction {
-        None => wrong.push(("copy", "must have a direction".to_owned())),
+        None => violations.push(("copy", "must have a direction".to_owned())),
         Some(Direction::Send(files)) if files.paths.is_empty() || files.paths.iter().any(is_bad) => {
-            wrong.push(("copy.send.paths", "must have a path, and no zero bytes".to_owned()));
+            violations.push(("copy.send.paths", "must have a path, and no zero bytes".to_owned()));
         }
         Some(Direction::Receive(files)) if files.path.is_empty() || is_bad(&files.path) => {
-            wrong.push(("copy.receive.path", "must be a path without zero bytes".to_owned()));
+            violations.push(("copy.receive.path", "must be a path without zero bytes".to_owned()));
         }
         Some(Direction::Results(files))
             if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) =>
         {
-            wrong.push(("copy.results.paths", "must have paths relative to the working directory, without `..`".to_owned()));
+            violations.push(("copy.results.paths", "must have paths relative to the working directory, without `..`".to_owned()));
         }
         Some(Direction::Receive(_) | Direction::Project(_)) if !request.input => {
-            wrong.push(("input", "must be set in order to receive files".to_owned()));
+            violations.push(("input", "must be set in order to receive files".to_owned()));
         }
         Some(_) => {}
     }
     if request.execution.is_none() || request.terminal.is_some() || request.merge_output {
-        wrong.push(("copy", "requires an execution with an id, and cannot be used with `terminal` or `merge_output`".to_owned()));
+        violations.push(("copy", "requires an execution with an id, and cannot be used with `terminal` or `merge_output`".to_owned()));
     }
 }
 
 /// Validates a request to write input.
 pub(super) fn input(request: &WriteInputRequest) -> Result<Subject<'_>, Status> {
-    let mut wrong = FieldViolations::new();
-    if request.data.len() > limits::INPUT {
-        wrong.push(("data", format!("must have at most {} bytes", limits::INPUT)));
+    let mut violations = FieldViolations::new();
+    if request.data.len() > limits::MAX_INPUT_BYTES {
+        violations.push(("data", format!("must have at most {} bytes", limits::MAX_INPUT_BYTES)));
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
+    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates a request to send a signal.
 pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, Status> {
-    let mut wrong = FieldViolations::new();
+    let mut violations = FieldViolations::new();
     if !supervisor::is_signal(request.signal) {
-        wrong.push(("signal", format!("{} is not the number of a signal", request.signal)));
+        violations.push(("signal", format!("{} is not the number of a signal", request.signal)));
     }
     if (request.close_stdout || request.close_stderr) && request.signal != SIGPIPE {
-        wrong.push(("signal", format!("must be {SIGPIPE}, SIGPIPE, to close an output stream")));
+        violations.push(("signal", format!("must be {SIGPIPE}, SIGPIPE, to close an output stream")));
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), wrong)
+    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates the reference to the execution. Returns it if there are no violations, including those already in
@@ -160,50 +160,50 @@ pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, St
 fn finish<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
-    mut wrong: FieldViolations,
+    mut violations: FieldViolations,
 ) -> Result<Subject<'a>, Status> {
     match (lease, execution) {
-        (None, None) => wrong.push(("lease", "must be set".to_owned())),
-        (None, Some(_)) => return finish_named(execution, wrong),
-        (Some(_), Some(_)) => wrong.push(("execution", "must not be set together with `lease`".to_owned())),
-        (Some(proof), None) => judge_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut wrong),
+        (None, None) => violations.push(("lease", "must be set".to_owned())),
+        (None, Some(_)) => return finish_named(execution, violations),
+        (Some(_), Some(_)) => violations.push(("execution", "must not be set together with `lease`".to_owned())),
+        (Some(proof), None) => validate_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut violations),
     }
-    lease.filter(|_| wrong.is_empty()).map(|proof| Subject { proof, id: None }).ok_or_else(|| invalid(&wrong))
+    lease.filter(|_| violations.is_empty()).map(|proof| Subject { proof, id: None }).ok_or_else(|| invalid(&violations))
 }
 
-fn finish_named(execution: Option<&NamedExecution>, mut wrong: FieldViolations) -> Result<Subject<'_>, Status> {
+fn finish_named(execution: Option<&NamedExecution>, mut violations: FieldViolations) -> Result<Subject<'_>, Status> {
     let proof = execution.and_then(|execution| execution.lease.as_ref());
     match (execution, proof) {
-        (None, _) => wrong.push(("execution", "must be set".to_owned())),
-        (Some(_), None) => wrong.push(("execution.lease", "must be set".to_owned())),
+        (None, _) => violations.push(("execution", "must be set".to_owned())),
+        (Some(_), None) => violations.push(("execution.lease", "must be set".to_owned())),
         (Some(_), Some(proof)) => {
             let fields = ["execution.lease.worker", "execution.lease.epoch", "execution.lease.secret"];
-            judge_proof(proof, fields, &mut wrong);
+            validate_proof(proof, fields, &mut violations);
         }
     }
     if execution.is_some_and(|execution| !is_id(&execution.id)) {
-        let words =
-            format!("must have 1 to {} letters, digits, `-`, `_` and `.`, the first a letter or digit", limits::ID);
-        wrong.push(("execution.id", words));
+        let message =
+            format!("must have 1 to {} letters, digits, `-`, `_` and `.`, the first a letter or digit", limits::MAX_ID_BYTES);
+        violations.push(("execution.id", message));
     }
     let subject = execution.zip(proof).map(|(execution, proof)| Subject { proof, id: Some(&execution.id) });
-    subject.filter(|_| wrong.is_empty()).ok_or_else(|| invalid(&wrong))
+    subject.filter(|_| violations.is_empty()).ok_or_else(|| invalid(&violations))
 }
 
 /// Returns `true` if `id` is a valid execution ID, which is also safe to use as a directory name.
 fn is_id(id: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    id.len() <= limits::ID && id.bytes().all(is_plain) && id.starts_with(|first: char| first.is_ascii_alphanumeric())
+    id.len() <= limits::MAX_ID_BYTES && id.bytes().all(is_plain) && id.starts_with(|first: char| first.is_ascii_alphanumeric())
 }
 
-fn judge_proof(proof: &LeaseProof, [worker, epoch, secret]: [&'static str; 3], wrong: &mut FieldViolations) {
+fn validate_proof(proof: &LeaseProof, [worker, epoch, secret]: [&'static str; 3], violations: &mut FieldViolations) {
     if let Err(error) = name::worker(&proof.worker) {
-        wrong.push((worker, error.to_string()));
+        violations.push((worker, error.to_string()));
     }
     if proof.epoch == 0 {
-        wrong.push((epoch, "must be set".to_owned()));
+        violations.push((epoch, "must be set".to_owned()));
     }
     if !(1..=SECRET_BYTES_MAX).contains(&proof.secret.len()) {
-        wrong.push((secret, format!("must have 1 to {SECRET_BYTES_MAX} bytes")));
+        violations.push((secret, format!("must have 1 to {SECRET_BYTES_MAX} bytes")));
     }
 }

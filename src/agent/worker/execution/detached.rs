@@ -24,52 +24,52 @@ mod limits {
     use std::time::Duration;
 
     /// The time to live requested for the lease, which is how long it survives while the agent is down.
-    pub(super) const TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
+    pub(super) const LEASE_TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
     /// The minimum and maximum interval between two renewals.
-    pub(super) const RENEW: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+    pub(super) const RENEW_INTERVAL_BOUNDS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
     /// How long to wait for the client to retry a command whose start was interrupted.
-    pub(super) const START: Duration = Duration::from_secs(60);
+    pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long to wait for the program to be executed after its supervisor has started.
-    pub(super) const SPAWN: Duration = Duration::from_secs(5);
+    pub(super) const SPAWN_TIMEOUT: Duration = Duration::from_secs(5);
     /// The minimum interval between two checks of a running job. Without it, every write of output would trigger a
     /// check.
-    pub(super) const LOOK: Duration = Duration::from_millis(50);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
 impl Executions {
     /// Starts to manage the lease of a detached job, unless the agent already does. The caller must hold the worker's
     /// gate.
-    pub(super) fn take_over(&self, lease: &LeasePaths, order: DetachedJob) -> io::Result<()> {
+    pub(super) fn adopt_detached(&self, lease: &LeasePaths, detached_job: DetachedJob) -> io::Result<()> {
         let file = lease.folder().join(DETACHED);
         if !file.try_exists()? {
             // No sync is needed. After a power failure the job is lost and its lease expires.
-            record::write_unsynced(&file, &order)?;
-            self.hold(lease.clone(), order);
+            record::write_unsynced(&file, &detached_job)?;
+            self.spawn_lease_holder(lease.clone(), detached_job);
         }
         Ok(())
     }
 
     /// Resumes managing the lease if an earlier agent process recorded it as detached.
-    pub(super) fn take_up(&self, lease: &LeasePaths) {
-        if let Some(order) = DetachedJob::read(lease) {
-            self.hold(lease.clone(), order);
+    pub(super) fn resume_detached(&self, lease: &LeasePaths) {
+        if let Some(detached_job) = DetachedJob::read(lease) {
+            self.spawn_lease_holder(lease.clone(), detached_job);
         }
     }
 
-    fn hold(&self, lease: LeasePaths, order: DetachedJob) {
+    fn spawn_lease_holder(&self, lease: LeasePaths, detached_job: DetachedJob) {
         let service = self.clone();
         self.workers.context().tasks.spawn(async move {
-            service.stop.run_until_cancelled(service.see_through(&lease, order)).await;
+            service.stop.run_until_cancelled(service.hold_lease(&lease, detached_job)).await;
         });
     }
 
-    async fn see_through(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
+    async fn hold_lease(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
         let (worker, epoch) = (lease.roots().worker().to_owned(), lease.epoch());
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
-            let exit = end_of(lease).await?;
+            let exit = wait_for_exit(lease).await?;
             if !results.is_empty() {
-                self.keep_results(lease, &proof, results).await;
+                self.collect_results(lease, &proof, results).await;
             }
             Some(exit)
         };
@@ -91,25 +91,25 @@ impl Executions {
     /// returned.
     async fn renew(&self, proof: &LeaseProof) -> bool {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
-        let request = RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::TTL) }] };
+        let request = RenewLeasesRequest { renewals: vec![Renewal { worker, epoch, secret, ttl: Some(limits::LEASE_TTL) }] };
         loop {
-            let answer = self.workers.context().link.ask(&request).await;
-            let Some(result) = answer.ok().and_then(|mut answer| answer.results.pop()) else { return false };
+            let response = self.workers.context().link.ask(&request).await;
+            let Some(result) = response.ok().and_then(|mut response| response.results.pop()) else { return false };
             if !result.refused.is_empty() {
                 return result.interrupted;
             }
             let after = duration(result.renew_after.as_ref()).unwrap_or_default();
-            tokio::time::sleep(after.clamp(limits::RENEW[0], limits::RENEW[1])).await;
+            tokio::time::sleep(after.clamp(limits::RENEW_INTERVAL_BOUNDS[0], limits::RENEW_INTERVAL_BOUNDS[1])).await;
         }
     }
 
     /// Ends the job's background processes, and runs a command as the job's user that copies the result files to its
     /// output.
-    async fn keep_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
+    async fn collect_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
         let execution = lease.execution(Some(RESULTS));
         if execution_state(&execution).await.is_ok_and(|state| state != ExecutionState::None) {
             // An earlier agent process has already started the copy.
-            end_of(&execution).await;
+            wait_for_exit(&execution).await;
             return;
         }
         let open = self.handle(proof).ok().and_then(|handle| handle.status().borrow().lease.clone());
@@ -125,8 +125,8 @@ impl Executions {
         };
         let mut backoff = BACKOFF;
         loop {
-            match self.start_apart(request.clone()).await {
-                Ok(_) => return drop(end_of(&execution).await),
+            match self.start_in_task(request.clone()).await {
+                Ok(_) => return drop(wait_for_exit(&execution).await),
                 Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(backoff.pause()).await,
                 Err(status) => {
                     return tracing::info!(
@@ -144,24 +144,24 @@ impl Executions {
 /// before it detaches.
 pub(super) async fn until_spawned(execution: &LeasePaths) {
     let began = Instant::now();
-    while began.elapsed() < limits::SPAWN
+    while began.elapsed() < limits::SPAWN_TIMEOUT
         && supervisor_record(execution).is_ok_and(|record| record.is_some_and(|record| record.main.is_none()))
         && matches!(execution_state(execution).await, Ok(ExecutionState::Running { .. }))
     {
-        tokio::time::sleep(limits::LOOK / 10).await;
+        tokio::time::sleep(limits::POLL_INTERVAL / 10).await;
     }
 }
 
 /// Waits for a command to end and returns its exit status, or `None` if it was lost or never started.
-async fn end_of(execution: &LeasePaths) -> Option<Exit> {
+async fn wait_for_exit(execution: &LeasePaths) -> Option<Exit> {
     let (changes, began) = (Changes::of(execution), Instant::now());
     loop {
         match execution_state(execution).await {
             Ok(ExecutionState::Ended(exit)) => return Some(exit),
             Ok(ExecutionState::Lost { .. }) => return None,
-            Ok(ExecutionState::None) if began.elapsed() > limits::START => return None,
+            Ok(ExecutionState::None) if began.elapsed() > limits::START_TIMEOUT => return None,
             Ok(ExecutionState::None | ExecutionState::Running { .. }) | Err(_) => {}
         }
-        tokio::join!(changes.next(), tokio::time::sleep(limits::LOOK));
+        tokio::join!(changes.next(), tokio::time::sleep(limits::POLL_INTERVAL));
     }
 }

@@ -15,11 +15,11 @@ use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
 /// For how long a caller waits here: well below the time that it gives a call.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks whether there is room: first, and at most. So a job that does not read costs little, and one that begins to
 /// has all that waits for it until the next look.
-pub(super) const LOOK_FIRST: Duration = Duration::from_millis(1);
-pub(super) const LOOK_LAST: Duration = Duration::from_millis(250);
+pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What came of a piece.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refused;
-use super::{Executions, blocking, check, grant, prove, status_of, visits};
+use super::{Executions, blocking, check, grant, check_secret, status_of, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
@@ -50,9 +50,9 @@ impl Executions {
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
             _ if job.is_none() && is_over => return Err(not_kept(self.host.keeps_output())),
             _ if is_visitor => {}
-            (Some(job), _) => prove(proof, &job.secret_sha256)?,
-            (None, Some(open)) => prove(proof, &open.secret_sha256)?,
-            (None, None) => prove(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
+            (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
+            (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
+            (None, None) => check_secret(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
         }
         Ok((lease, job, is_over && !awaits_results && !is_collecting))
     }
