@@ -1,11 +1,9 @@
-//! The agent's calls to the replicas, with the endpoints of the client library.
+//! The agent's connection to the replicas, built on the client library.
 //!
-//! Any replica serves any call of an agent. An agent stays with one for as long as that answers, so that many agents spread
-//! over the replicas. A call may be sent again after it took effect: sessions, cleaning runs and incarnations fence a second
-//! effect. There is a pause after every try, not only once all replicas were tried: thousands of agents call at once when
-//! the cluster has no leader.
-//!
-//! Never here: what the calls mean.
+//! Any replica can serve any agent call. An agent sticks to one replica for as long as it responds, which spreads
+//! agents across the replicas. A call may be resent after it took effect; sessions, run tokens and incarnations prevent
+//! a second effect. The agent backs off after every attempt, not just after trying all replicas, because thousands of
+//! agents retry at once while the cluster has no leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,24 +18,24 @@ mod reports;
 #[cfg(test)]
 mod tests;
 
-/// Bounds of calls.
+/// Timeouts for calls to the replicas.
 mod limits {
     use std::time::Duration;
 
-    /// A call unanswered for this long goes to another replica: half of the time after which an agent may count as
-    /// silent, less the time of a second try.
+    /// How long to wait for a response before trying another replica. This is half of the time after which an agent can
+    /// count as silent, minus the time for a second attempt.
     pub(super) const ATTEMPT: Duration = Duration::from_millis(1_500);
-    /// A call that no replica has answered for this long is logged, and goes on.
+    /// The interval at which a call that keeps failing is logged.
     pub(super) const UNANSWERED: Duration = Duration::from_secs(5);
 }
 
-/// Between sessions, watches or calls that failed. An election takes about a second, and an agent must not sleep through the
-/// next leader.
+/// The backoff after a failed session, watch or call. It is capped at about the duration of an election, so that agents
+/// find a new leader promptly.
 pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-/// After a refusal that only an operator can lift.
+/// The backoff after a refusal that only an operator can resolve.
 pub const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The agent's way to the cluster.
+/// The agent's connection to the cluster.
 #[derive(Debug)]
 pub struct Link {
     client: Client,
@@ -45,23 +43,25 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link to these endpoints. It connects on first use.
+    /// Creates a link to these endpoints. It connects on first use.
     ///
     /// # Errors
-    /// There is none, or one is no endpoint.
+    ///
+    /// Returns an error if the list is empty or an endpoint is invalid.
     pub fn new(endpoints: &[String]) -> Result<Arc<Self>, Error> {
         Ok(Self::over(Client::sticky(endpoints)?))
     }
 
-    /// A link that calls as this client does, which should be a sticky one.
+    /// Creates a link that uses this client, which should be a sticky one.
     pub fn over(client: Client) -> Arc<Self> {
         Arc::new(Self { client, reports: reports::Streams::default() })
     }
 
-    /// Sends a call until a replica decides it, however long that takes.
+    /// Retries a call until it succeeds or the registry refuses it, with no time limit.
     ///
     /// # Errors
-    /// The registry's refusal.
+    ///
+    /// Returns the registry's refusal.
     pub async fn call<T, F, Fut>(&self, mut send: F) -> Result<Answered<T>, Error>
     where
         T: Headed,
@@ -79,7 +79,7 @@ impl Link {
                 Err(error) if !is_refusal(&error) => error,
                 decided => return decided,
             };
-            // An error such as INTERNAL may be this replica's alone.
+            // An error such as INTERNAL may affect only this replica, so switch to another.
             self.failed(&replica);
             if logged.elapsed() > limits::UNANSWERED {
                 tracing::warn!(replica, %error, "a call to the cluster failed: trying again");
@@ -89,27 +89,30 @@ impl Link {
         }
     }
 
-    /// Sends a request until a replica decides it.
+    /// Retries a request until it succeeds or the registry refuses it.
     ///
     /// # Errors
-    /// The registry's refusal.
+    ///
+    /// Returns the registry's refusal.
     pub async fn ask<R: Call>(&self, request: &R) -> Result<R::Answer, Error> {
         let answered = self.call(|attempt| request.clone().send(attempt.channel, attempt.timeout)).await?;
         Ok(answered.answer)
     }
 
-    /// Sends a request once, for a caller that is itself called again.
+    /// Sends a request once. Use this on behalf of a caller that does its own retries.
     ///
     /// # Errors
-    /// The registry's refusal, or that the replica did not answer.
+    ///
+    /// Returns the registry's refusal, or an error if the replica did not respond.
     pub async fn ask_once<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
         Ok(self.client.ask_with(Patience::once(limits::ATTEMPT), request).await?.answer)
     }
 
-    /// Opens a stream of assignments. It has no deadline: it lives as long as it sends.
+    /// Opens a stream of assignments. The stream has no deadline.
     ///
     /// # Errors
-    /// The registry's refusal.
+    ///
+    /// Returns the registry's refusal.
     pub async fn watch(
         &self,
         request: v1::WatchAssignmentsRequest,
@@ -122,13 +125,13 @@ impl Link {
         .await
     }
 
-    /// Takes note that a replica no longer serves a stream: the next calls go to another one.
+    /// Marks a replica as failed, so that the next calls go to another one.
     pub fn failed(&self, url: &str) {
         self.client.endpoints().failed(url);
     }
 }
 
-/// Whether the registry has decided: the same call would get the same answer again.
+/// Returns `true` if the error is a final decision by the registry, so that retrying the call would not help.
 pub fn is_refusal(error: &Error) -> bool {
     let decided = matches!(
         error.code(),
@@ -144,17 +147,17 @@ pub fn is_refusal(error: &Error) -> bool {
     decided && error.said_by_cluster()
 }
 
-/// A stream ended, and the registry did not say why.
+/// Returns the error for a stream that ended without a status from the registry.
 pub fn broken(message: &str) -> Error {
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
-/// Protobuf's duration as ours; none where it is absent or negative.
+/// Converts a protobuf duration. Returns `None` if it is absent or negative.
 pub fn duration(wire: Option<&prost_types::Duration>) -> Option<Duration> {
     wire.and_then(|wire| Duration::try_from(*wire).ok())
 }
 
-/// The revision and term of an answer.
+/// Returns the revision and term from a response header, or zeros if there is none.
 pub fn stood_at(header: Option<&v1::ResponseHeader>) -> (u64, u64) {
     header.map_or((0, 0), |header| (header.revision, header.term))
 }

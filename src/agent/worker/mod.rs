@@ -1,20 +1,21 @@
-//! The workers of this agent: what is asked of each, and the task that does it.
+//! The agent's workers, each driven by its own task.
 //!
 //! ```text
-//!   session ───Input──┐                       ┌──> cleanup::run, at most `max_parallel_cleans` at once, and an idle check
-//!   execution ──Input─┼─> one task per worker ┼──> the state folder (synced before the next action)
-//!   runs, reports ────┘   (state machine)     └──> ReportCleaning, until answered or superseded
+//!   session ───Input──┐                       ┌──> cleanup::run, at most `max_parallel_cleans` at once, plus one idle check
+//!   execution ──Input─┼─> one task per worker ┼──> the state directory (synced before the next action)
+//!   runs, reports ────┘   (state machine)     └──> ReportCleaning, until it gets a response or is superseded
 //! ```
-//! A worker's task (`task`) is the only one that touches its [`state::WorkerStateMachine`]; others send it inputs and
-//! read the [`WorkerStatus`] that it publishes after each step. Runs and reports are tasks of their own, which send back
-//! how they ended.
 //!
-//! Invariants
-//! * A run's task is never aborted: it is cancelled by its token and then awaited, and only then `RunEnded` is sent.
-//! * A slot for cleaning runs is held until the run has ended.
-//! * An idle check waits for nothing but other idle checks.
+//! Only a worker's task (see `task`) touches its [`state::WorkerStateMachine`]. Other code sends it inputs and reads
+//! the [`WorkerStatus`] that it publishes after each step. Cleaning runs and reports are separate tasks that send their
+//! outcome back as an input.
 //!
-//! Never here: decisions, see `state`; the protocol of sessions, see `session`.
+//! # Invariants
+//!
+//! * A cleaning run's task is never aborted. It is cancelled through its token and awaited, and only then is `RunEnded`
+//!   sent.
+//! * A cleaning slot is held until the run has ended.
+//! * An idle check waits only for other idle checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,59 +47,59 @@ pub use cleaner::Cleaner;
 pub(crate) use cleaner::HostCleaner;
 pub(crate) use start::start_job;
 
-/// What others may know of a worker.
+/// A snapshot of a worker's state, which its task publishes for other tasks to read.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerStatus {
-    /// The facts as they are on disk or about to be.
+    /// The worker's persistent state, which is on disk or about to be written.
     pub facts: Facts,
-    /// The run that heartbeats must name.
+    /// The token and phase of the cleaning run that heartbeats must report, if any.
     pub progress: Option<(u64, RunPhase)>,
-    /// Whether a run is anywhere between assignment and answer.
+    /// Whether a cleaning run has been assigned and its report has not yet received a response.
     pub cleaning: bool,
-    /// The lease whose holder may execute.
+    /// The open lease, whose holder may run commands.
     pub lease: Option<AssignedLease>,
-    /// The lease that was open last: its holder may still read what its job left.
+    /// The most recently opened lease. Its holder may still read its job's output.
     pub last: Option<AssignedLease>,
 }
 
-/// What all workers of an agent share.
+/// The resources that all workers of an agent share.
 pub struct AgentContext {
-    /// Where facts are kept.
+    /// The state directory, in which each worker's persistent state is saved.
     pub folder: Arc<StateFolder>,
-    /// The way to the replicas.
+    /// The connection to the replicas.
     pub link: Arc<Link>,
-    /// The agent's id.
+    /// The agent's ID.
     pub agent: String,
-    /// What carries out runs.
+    /// The cleaner that performs cleaning runs.
     pub cleaner: Arc<dyn Cleaner>,
-    /// How far the replicas are.
+    /// The estimator of round-trip time and clock skew to the replicas.
     pub distance: Arc<Distance>,
-    /// Slots for cleaning runs.
+    /// The slots that limit the number of concurrent cleaning runs.
     pub slots: Arc<Semaphore>,
-    /// One more slot, for idle checks alone: a worker that was on offer is not to wait for its check behind returns.
+    /// An extra slot reserved for idle checks, so that an idle worker's check does not queue behind returns.
     pub idle_check_slot: Arc<Semaphore>,
-    /// What is counted.
+    /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The highest session known to have ended.
+    /// The highest session ID that is known to have ended.
     pub ended_session: watch::Sender<u64>,
-    /// The last revision that the watch has passed.
+    /// The latest revision that the assignment watch has passed.
     pub watched_revision: watch::Sender<u64>,
-    /// Every task of the workers.
+    /// The tracker of all tasks that the workers spawn.
     pub tasks: TaskTracker,
     /// Cancelled when the agent stops.
     pub stop: CancellationToken,
 }
 
-/// The workers of an agent.
+/// All workers of an agent.
 pub struct Workers {
     handles: BTreeMap<String, WorkerHandle>,
     context: Arc<AgentContext>,
 }
 
-/// One worker, as others reach it.
+/// A handle for sending inputs to a worker's task and reading its status.
 #[derive(Clone)]
 pub struct WorkerHandle {
-    /// Its name, `pools/{pool}/workers/{worker}`.
+    /// The worker's full name, `pools/{pool}/workers/{worker}`.
     pub name: String,
     inputs: mpsc::UnboundedSender<Message>,
     status: watch::Receiver<WorkerStatus>,
@@ -111,7 +112,7 @@ enum Message {
         run: u64,
         slot: OwnedSemaphorePermit,
     },
-    /// An input that is answered by a verdict.
+    /// A request to start a command, with a channel for the verdict.
     Admit {
         asked: Input,
         answer: oneshot::Sender<JobVerdict>,
@@ -119,7 +120,7 @@ enum Message {
 }
 
 impl Workers {
-    /// Starts a task for each worker, given by its local name and its record. Needs a tokio runtime.
+    /// Starts a task for each worker, given its local name and record. Must be called within a tokio runtime.
     pub fn start(workers: Vec<(String, WorkerRecord)>, context: Arc<AgentContext>) -> Arc<Workers> {
         let handles = workers.into_iter().map(|(local, record)| {
             let name = format!("pools/{}/workers/{local}", record.pool);
@@ -135,22 +136,22 @@ impl Workers {
         Arc::new(Workers { handles: handles.collect(), context })
     }
 
-    /// All workers, by name.
+    /// Returns all workers, ordered by name.
     pub fn handles(&self) -> impl Iterator<Item = &WorkerHandle> {
         self.handles.values()
     }
 
-    /// One worker.
+    /// Returns the worker with this full name, if this agent serves it.
     pub fn handle(&self, name: &str) -> Option<&WorkerHandle> {
         self.handles.get(name)
     }
 
-    /// What they share.
+    /// Returns the resources that the workers share.
     pub fn context(&self) -> &Arc<AgentContext> {
         &self.context
     }
 
-    /// The runs that a heartbeat must name.
+    /// Returns the progress of the cleaning runs that the next heartbeat must report.
     pub fn progress(&self) -> Vec<v1::RunProgress> {
         let of = |handle: &WorkerHandle| {
             let (run, phase) = handle.status.borrow().progress?;
@@ -164,17 +165,17 @@ impl Workers {
         self.handles().filter_map(of).collect()
     }
 
-    /// The workers known to be retired for good, which each heartbeat acknowledges.
+    /// Returns the names of the permanently retired workers, which every heartbeat acknowledges.
     pub fn retired(&self) -> Vec<String> {
         self.handles().filter(|m| m.status.borrow().facts.retired.is_some()).map(|m| m.name.clone()).collect()
     }
 
-    /// Whether any worker is being cleaned.
+    /// Returns `true` if any worker is being cleaned.
     pub fn cleaning(&self) -> bool {
         self.handles().any(|handle| handle.status.borrow().cleaning)
     }
 
-    /// Ends all runs and waits until everything that the workers' tasks started has ended. Jobs are left alone.
+    /// Cancels all cleaning runs and waits for all of the workers' tasks to end. Jobs keep running.
     pub async fn stop(&self) {
         self.context.stop.cancel();
         self.context.tasks.close();
@@ -183,30 +184,31 @@ impl Workers {
 }
 
 impl WorkerHandle {
-    /// Sends the worker an input.
+    /// Sends an input to the worker's state machine.
     pub fn send(&self, input: Input) {
-        // Its task ends only when the agent stops, and then nothing matters any more.
+        // Sending fails only if the agent is stopping, in which case the input no longer matters.
         let _ = self.inputs.send(Message::Input(input));
     }
 
-    /// What may be known of it, as it changes.
+    /// Returns a receiver of the worker's status updates.
     pub fn status(&self) -> watch::Receiver<WorkerStatus> {
         self.status.clone()
     }
 
-    /// Keeps runs from beginning while a job is being started. The holder of the guard must look again whether the lease is
-    /// still open: a run passes the gate after its lease was closed, so a job is started before the run, which stops
-    /// it, or not at all.
+    /// Acquires the worker's gate, which prevents a cleaning run from starting while a job is being started.
+    ///
+    /// After acquiring it, check again that the lease is still open. A run passes the gate only after the lease has
+    /// been closed, so a job either starts before the run, which then stops it, or does not start at all.
     pub async fn gate(&self) -> MutexGuard<'_, ()> {
         self.gate.lock().await
     }
 
-    /// Asks whether the job of this lease may be started; it is written down when it may.
+    /// Asks whether the lease's main job may start. If so, the job is recorded on disk first.
     pub async fn admit_job(&self, JobFact { epoch, boot_id, digest }: JobFact) -> JobVerdict {
         self.admit(Input::JobRequested { epoch, boot_id, digest }).await
     }
 
-    /// Asks whether commands with ids may be started under this lease; that there are some is written down when they may.
+    /// Asks whether named executions may start under this lease. If so, their existence is recorded on disk first.
     pub async fn admit_execution(&self, epoch: u64, boot_id: String) -> JobVerdict {
         self.admit(Input::ExecutionRequested { epoch, boot_id }).await
     }

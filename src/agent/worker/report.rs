@@ -1,9 +1,8 @@
-//! Reporting a run: the same report, sent until it is answered.
+//! Sends the report of a cleaning run, retrying until there is a response.
 //!
-//! An answer that was lost may have had its effect; the registry gives the first answer again. A refusal ends the reporting,
-//! because the watch shows what is to be done next. That the session has ended is passed on to the session's loops.
-//!
-//! Never here: giving up by itself; this future is dropped when the run is superseded.
+//! Retrying is safe, because the registry repeats its first response if the report has already taken effect. A refusal
+//! ends the retries, and the watch then delivers the next assignment. If the refusal says that the session has ended,
+//! the session's loops are notified. The worker's task drops this future if the run is superseded.
 
 use remuda_client::{Answered, Call as _};
 use remuda_wire::reasons::SESSION_ENDED;
@@ -12,7 +11,7 @@ use remuda_wire::v1;
 use super::AgentContext;
 use crate::failpoint;
 
-/// Sends a report until it is answered, by whichever replica.
+/// Sends a report until any replica responds.
 pub(super) async fn send(context: &AgentContext, message: v1::ReportCleaningRequest) {
     let (worker, run) = (message.worker.as_str(), message.run);
     let report = context.link.call(|attempt| {

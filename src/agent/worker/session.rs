@@ -1,21 +1,22 @@
-//! The agent's sessions, one after another, each with its watch and its heartbeats.
+//! Keeps the agent's session with the registry open, with its assignment watch and heartbeats.
 //!
 //! ```text
-//!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; a mark each second │
-//!     ^               └ heartbeats: runs taken on, retired workers, how far the watch is   ┘ ──SESSION_ENDED──┐
-//!     └───────────────────────────────────────────────────────────────────────────────────────────────────────┘
+//!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; progress each second │
+//!     ^               └ heartbeats: run progress, retired workers, the watch's revision      ┘ ──SESSION_ENDED──┐
+//!     └─────────────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! With each session the registry replaces the workers' open cleaning runs by new ones, so an agent that was restarted begins
-//! them again. Opening is retried under the same incarnation until it is answered, because an open whose answer was lost may have
-//! happened; a new incarnation is counted up, and synced, for each new open. The watch moves to another replica when it
-//! is silent, or more than two seconds behind what the leader's answers to heartbeats have shown; a heartbeat that is
-//! not answered in time goes to another replica at once.
 //!
-//! Invariants
-//! * No incarnation is used for two opens that differ.
-//! * A watch never shows a revision below one that an earlier watch of the session has passed.
+//! When a session opens, the registry replaces all unfinished cleaning runs with new ones, so a restarted agent starts
+//! them over. Each new session uses a higher incarnation number, which is synced to disk first. A request to open a
+//! session is retried with the same incarnation, because it may have taken effect even though its response was lost.
 //!
-//! Never here: what an assignment means for a worker, see `state`.
+//! The watch moves to another replica if it falls silent, or lags more than two seconds behind the revisions in
+//! heartbeat responses. A heartbeat that times out is sent to another replica immediately.
+//!
+//! # Invariants
+//!
+//! * An incarnation is never used for two different open requests.
+//! * A watch never delivers a revision below one that an earlier watch of the same session has passed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,57 +45,58 @@ mod lag;
 #[cfg(test)]
 mod tests;
 
-/// Bounds of a session.
+/// Timing limits for sessions.
 mod limits {
     use std::time::Duration;
 
-    /// Marks come each second; a watch that shows nothing for this long is dropped.
+    /// How long a watch may be silent before it is dropped. Replicas send a progress message every second.
     pub(super) const WATCH_SILENT: Duration = Duration::from_secs(2);
-    /// How often a watch is checked against these. An agent at rest does little else, and wakes its host for it.
+    /// How often a watch is checked for silence and lag. This is almost the only thing that wakes an idle agent.
     pub(super) const WATCH_CHECK: Duration = Duration::from_millis(500);
-    /// A session that lived for this long was a good one: the next is opened without delay.
+    /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const LASTING: Duration = Duration::from_secs(10);
-    /// Heartbeats are never sent more often than this, whatever an answer says.
+    /// The minimum heartbeat interval, regardless of what the registry requests.
     pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
-    /// Nor less often: beyond it the agent would count as silent under any configuration.
+    /// The maximum heartbeat interval. With a longer one, the agent would count as silent under any configuration.
     pub(super) const INTERVAL_MAX: Duration = Duration::from_secs(10);
 }
 
-/// What the agent says of its host in each open.
+/// The information about its host that the agent sends when it opens a session.
 #[derive(Clone, Debug)]
 pub struct HostDescription {
-    /// The machine's id: see [`StateFolder::machine`](crate::worker::state_folder::StateFolder::machine).
+    /// The machine's ID; see [`StateFolder::machine`](crate::worker::state_folder::StateFolder::machine).
     pub machine_id: String,
-    /// The host's boot id.
+    /// The host's current boot ID.
     pub boot_id: String,
-    /// Where executions are served.
+    /// The endpoint of the agent's execution service.
     pub execution_endpoint: String,
-    /// What the host can do, sorted.
+    /// The sorted names of the capabilities that the host supports.
     pub capabilities: Vec<String>,
-    /// What it cannot do, sorted.
+    /// The sorted names of the capabilities that the host lacks.
     pub missing_capabilities: Vec<String>,
 }
 
-/// Opens sessions and keeps them.
+/// Opens the agent's sessions and keeps them alive.
 pub struct SessionManager {
-    /// The agent's id and key.
+    /// The agent's ID and key.
     pub identity: Identity,
-    /// What it says of its host.
+    /// The description of the host that is sent to the registry.
     pub host: HostDescription,
-    /// Its workers.
+    /// The agent's workers.
     pub workers: Arc<Workers>,
-    /// What it says of each worker at the moment of the call; those retired for good are left out.
+    /// A callback that describes the current state of each worker, omitting permanently retired ones.
     pub describe_workers: Arc<dyn Fn() -> Vec<v1::SessionWorker> + Send + Sync>,
-    /// How to join a cluster that does not know the agent, if the settings say so.
+    /// The credentials for joining a cluster that does not know the agent, if they are configured.
     pub joining: Option<Joining>,
-    /// Whether a session is live, for `/readyz` and the health service.
+    /// Whether a session is open. `/readyz` and the gRPC health service report this.
     pub live: tokio::sync::watch::Sender<bool>,
-    /// What heartbeats have said of retired workers.
+    /// Tracks which retirements the agent has acknowledged in heartbeats.
     pub farewell: Farewell,
 }
 
-/// Whether the agent has to join: the cluster requires accounts, and it has none any more or never had one. Where none is
-/// required, one that was removed hears that its key is another.
+/// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
+///
+/// A cluster that does not require accounts reports a key mismatch to an agent that was removed.
 fn is_stranger(refusal: &Error) -> bool {
     [AGENT_NOT_ENROLLED, TOKEN_EXPIRED, AGENT_KEY_MISMATCH].iter().any(|reason| refusal.is(reason.name))
 }
@@ -108,19 +110,19 @@ struct OpenSession {
     refused: usize,
 }
 
-/// Why a session's loops ended.
+/// The reason why a session's watch and heartbeat loops ended.
 #[derive(Debug, PartialEq, Eq)]
 enum SessionEnd {
-    /// The registry ended it.
+    /// The registry ended the session.
     Ended,
-    /// Workers whose registration was refused are to be tried again.
+    /// The agent wants a new session, to retry registering the workers that were refused.
     TryRefused,
-    /// The agent stops.
+    /// The agent is stopping.
     Stopped,
 }
 
 impl SessionManager {
-    /// Keeps a session open until `stop`. Fails only when the state folder does.
+    /// Keeps a session open until `stop` is cancelled. Fails only if the state directory cannot be used.
     pub async fn keep(&self, stop: &CancellationToken) -> Result<(), FolderError> {
         let (mut refusals, mut endings) = (link::REFUSED, link::BACKOFF);
         loop {
@@ -152,7 +154,7 @@ impl SessionManager {
             if began.elapsed() > limits::LASTING {
                 endings.reset();
             }
-            // Sessions that end as soon as they are opened must not become a storm of entries.
+            // Back off, so that sessions that end immediately do not flood the Raft log.
             tokio::select! {
                 () = tokio::time::sleep(endings.pause()) => {}
                 () = stop.cancelled() => return Ok(()),
@@ -160,14 +162,14 @@ impl SessionManager {
         }
     }
 
-    /// Opens a session, however long it takes.
+    /// Opens a session, retrying until it succeeds.
     async fn open(&self) -> Result<OpenSession, FolderError> {
         let mut refusals = link::REFUSED;
         let (mut floor, mut joined) = (0, false);
         loop {
             let message = self.introduce(self.count_up(floor).await?);
             failpoint::hit("agent.session.after_incarnation");
-            // One whose answer was lost may have happened: sent again with the same incarnation it gets its answer.
+            // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
                 Ok(answer) => {
                     failpoint::hit("agent.session.after_open");
@@ -201,13 +203,14 @@ impl SessionManager {
                 ?pause,
                 "the cluster refuses this agent's session: trying again after a pause"
             );
-            // A folder put back from a backup counts from too low; the refusal says where the registry stands.
+            // A state directory restored from a backup has an incarnation that is too low. The refusal includes the
+            // registry's latest one.
             floor = refusal.fact("last_incarnation").and_then(|last| last.parse().ok()).unwrap_or(0);
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// Joins the cluster, if the settings say how.
+    /// Joins the cluster if `join_file` is configured. Returns `true` on success.
     async fn join(&self) -> bool {
         let Some(joining) = &self.joining else { return false };
         let joined = joining.join(&self.identity).await;
@@ -218,8 +221,10 @@ impl SessionManager {
         joined.is_ok()
     }
 
-    /// Saves the name under which the registry accepted this machine. Without it a copy still differs from the original,
-    /// but a folder that was moved has to wait for the old place's silence at each start.
+    /// Saves the machine name that the registry has accepted.
+    ///
+    /// If this fails, a copied state directory can still be told apart from the original. But a moved one must wait for
+    /// its old session to time out at every start.
     async fn save_machine(&self, machine: &str) {
         let (folder, machine) = (Arc::clone(&self.workers.context().folder), machine.to_owned());
         let saved = tokio::task::spawn_blocking(move || folder.save_machine(&machine)).await;
@@ -250,14 +255,15 @@ impl SessionManager {
         }
     }
 
-    /// Sends each worker its session, and logs each that was refused.
+    /// Tells each worker about the new session, and logs the workers whose registration was refused.
     fn opened(&self, request: &v1::OpenSessionRequest, answer: &v1::OpenSessionResponse) -> OpenSession {
         let (revision, term) = stood_at(answer.header.as_ref());
         let session = answer.session;
         let mut refused = 0;
         for result in &answer.workers {
             let (worker, reason, detail) = (&result.name, &result.refused, &result.detail);
-            // Retired for good while this agent was away: the watch will show why, and there is nothing to try again.
+            // The worker was permanently retired while the agent was away. The watch delivers the reason, and retrying
+            // would not help.
             let retired = reason == "WORKER_RETIRED";
             if !reason.is_empty() {
                 let remedy = reasons::find(reason).map(|known| known.remedy);
@@ -284,7 +290,7 @@ impl SessionManager {
         OpenSession { session, revision, interval, refused }
     }
 
-    /// Keeps one session open, to its end.
+    /// Runs a session's watch and heartbeats until the session ends.
     async fn keep_open(&self, opened: &OpenSession, refusals: &mut Backoff) -> SessionEnd {
         let lag = Mutex::new(WatchLag::new(opened.revision));
         let mut ended = self.workers.context().ended_session.subscribe();
@@ -299,7 +305,7 @@ impl SessionManager {
                 return std::future::pending().await;
             }
             tokio::time::sleep(refusals.pause()).await;
-            // A new session replaces open runs: better not while there are any.
+            // Wait until no worker is being cleaned, because a new session would restart their runs.
             while self.workers.cleaning() {
                 tokio::time::sleep(limits::WATCH_CHECK).await;
             }
@@ -354,7 +360,7 @@ impl SessionManager {
         }
     }
 
-    /// Watches the session's assignments until it has ended, at one replica after another.
+    /// Watches the session's assignments until the session ends, switching replicas as needed.
     async fn watch(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
         let (link, mut backoff) = (&self.workers.context().link, link::BACKOFF);
         loop {
@@ -380,14 +386,14 @@ impl SessionManager {
         }
     }
 
-    /// Takes assignments from a stream until it ends, is silent or falls behind.
+    /// Processes assignments from a stream until it ends, falls silent or lags. Returns the reason as an error.
     async fn follow(
         &self,
         mut stream: Streaming<v1::WatchAssignmentsResponse>,
         opened: &OpenSession,
         lag: &Mutex<WatchLag>,
     ) -> Error {
-        // This replica gets as long to show what is missing as the one before had.
+        // Give this replica as much time to catch up as the previous one had.
         lag.lock().goes_on(Instant::now());
         let mut heard = Instant::now();
         let mut check = tokio::time::interval(limits::WATCH_CHECK);

@@ -1,13 +1,13 @@
-//! The start of a job: on a clean worker, what is there is noted first, so that cleaning can tell what the job has left.
+//! Starts jobs. Before a lease's first command, the state of the clean worker is recorded, so that cleaning can tell
+//! what the job left behind.
 //!
 //! ```text
-//!   further folders allowed ──> user settled ──> baseline, real paths noted ──> caches ──> fresh root ──> supervisor
+//!   validate extra directories ──> pick the user ──> record baseline and real paths ──> caches ──> fresh root ──> supervisor
 //! ```
 //!
-//! Invariants
-//! * Nothing is noted after a first try: the job may have begun then, and what is there may be its own.
+//! # Invariants
 //!
-//! Never here: whether the worker may have a job.
+//! * Nothing is recorded on a retry, because the job may already have started and changed the worker.
 
 use crate::folders::{caches, links};
 use crate::host::LeasePaths;
@@ -16,7 +16,8 @@ use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
 use crate::{folders, roots, supervisor};
 
-/// Starts an execution of a lease. Returns once its supervisor has taken it on; to be repeated after any failure or crash.
+/// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
+/// or crash.
 pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<StartOutcome, StartError> {
     if let Some(settled) = supervisor::settled(lease)? {
         return settled;

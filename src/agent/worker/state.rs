@@ -1,8 +1,8 @@
-//! What a worker's agent starts, cancels and reports: a state machine without IO.
+//! The state machine that decides what the agent starts, cancels and reports for one worker.
 //!
-//! Assignments, cleaning runs, reports and calls of a worker end here, as [`Input`]s to [`WorkerStateMachine::step`];
-//! what is to be done comes back as [`Action`]s, in order. Time is an argument, so the simulation drives exactly the code
-//! that the agent runs.
+//! Assignments, finished cleaning runs, report responses and job requests are passed to [`WorkerStateMachine::step`] as
+//! [`Input`]s. It returns the [`Action`]s to perform, in order. This module uses no I/O, async code, clocks or
+//! randomness. Time is an argument, so the simulation drives exactly the code that the agent runs.
 //!
 //! ```text
 //!   session ──Assigned─────> ┌─────────┐ ──Persist, Queue, Start, Cancel──> task
@@ -13,18 +13,17 @@
 //!                              (superseded: Running ─> Cancelling ─> Idle)
 //! ```
 //!
-//! Every token of a worker, epoch or run, comes from one growing counter, so "newer" is one comparison. An agent that
-//! cleaned because of something old could wipe a worker that is Busy again; the invariants below are what prevents it.
+//! Lease epochs and run tokens come from one increasing counter, so a single comparison tells which is newer. An agent
+//! that acted on a stale assignment could wipe a worker that is Busy again. The invariants below prevent that.
 //!
-//! Invariants
-//! * A run is acted on only if its token is above every token seen for the worker, across restarts: `seen` is synced
-//!   (`Persist`) before the run is queued, or on a full disk before it is reported.
-//! * Between `Start` and its `RunEnded` nothing else starts: no run, no lease is opened, no job admitted.
-//! * An assignment counts only in the current session, and from the session's first revision on.
-//! * A report carries the session under which its run was assigned; a new session drops it.
-//! * What is not understood is kept as it is: it starts nothing and ends nothing.
+//! # Invariants
 //!
-//! Never here: IO, async, clocks, randomness, decisions about what a run does.
+//! * A run is started only if its token is above every token seen for the worker, even across restarts. `seen` is
+//!   synced (`Persist`) before the run is queued or, on a full disk, before it is reported.
+//! * Between `Start` and the matching `RunEnded`, no other run starts, no lease is opened and no job is admitted.
+//! * An assignment is accepted only from the current session, at or after the session's first revision.
+//! * A report carries the session in which its run was assigned. A new session drops the report.
+//! * An assignment that this version does not understand is ignored. It starts nothing and ends nothing.
 
 use std::sync::Arc;
 
@@ -44,16 +43,17 @@ pub use assignment::{AssignedLease, Assignment, AssignmentKind, CleaningRun, Run
 pub use facts::{ExecutionsFact, Facts, JobFact};
 pub use input::Input;
 
-/// Milliseconds of a monotonic clock, from any origin.
+/// A time in milliseconds on a monotonic clock with an arbitrary origin.
 pub type Millis = u64;
 
-/// A run that ended without a receipt (its task failed) is tried again after this long: at once would spin.
+/// The delay before retrying a cleaning run that ended without a receipt because its task failed. It prevents a busy
+/// loop.
 pub const RETRY_WITHOUT_RECEIPT_MS: Millis = 1_000;
 
-/// The cause of such a run.
+/// The cause of a cleaning run that only checks an idle worker.
 const IDLE_CHECK: &str = "IDLE_CHECK";
 
-/// How far the worker's cleaning run is.
+/// The progress of the worker's cleaning run.
 #[derive(Clone, Debug, PartialEq)]
 enum RunState {
     Idle,
@@ -64,7 +64,7 @@ enum RunState {
     Reporting { run: u64 },
 }
 
-/// What the newest assignment asks for.
+/// The state that the newest assignment asks for.
 #[derive(Clone, Debug, PartialEq)]
 enum DesiredState {
     Idle,
@@ -83,22 +83,24 @@ pub struct WorkerStateMachine {
 }
 
 impl WorkerStateMachine {
-    /// As after a start of the agent: nothing under way, and only the facts remembered.
+    /// Creates the state machine of a newly started agent, which knows only the persisted facts and has nothing in
+    /// progress.
     pub fn new(facts: Facts) -> WorkerStateMachine {
         WorkerStateMachine { facts, session: None, desired: DesiredState::Idle, run_state: RunState::Idle, open: None }
     }
 
-    /// The facts as they should be on disk.
+    /// Returns the worker's persistent state, as it should be on disk.
     pub fn facts(&self) -> &Facts {
         &self.facts
     }
 
-    /// True while a run of this worker is anywhere between its assignment and the answer to its report.
+    /// Returns `true` from the time a cleaning run is assigned until its report receives a response.
     pub fn cleaning(&self) -> bool {
         self.run_state != RunState::Idle
     }
 
-    /// The run that heartbeats must name, and whether it has started; none once the watch has shown it.
+    /// Returns the cleaning run and phase that heartbeats must report, or `None` if the registry already knows the
+    /// phase.
     pub fn progress(&self) -> Option<(u64, RunPhase)> {
         let DesiredState::Run { cleaning_run, .. } = &self.desired else { return None };
         let phase = match self.run_state {
@@ -109,7 +111,8 @@ impl WorkerStateMachine {
         (phase > cleaning_run.reported).then_some((cleaning_run.run, phase))
     }
 
-    /// Whether a run only looks at a worker that stood free: there is no job's dirt in it, and it is to be back soon.
+    /// Returns `true` if the run only checks an idle worker. Such a run has no job to clean up after and should finish
+    /// quickly.
     pub fn is_idle_check(&self, run: u64) -> bool {
         match &self.desired {
             DesiredState::Run { cleaning_run, .. } => cleaning_run.run == run && cleaning_run.cause == IDLE_CHECK,
@@ -117,7 +120,7 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Takes in what happened at `now` and says what is to be done.
+    /// Processes an input at time `now` and returns the actions to perform.
     pub fn step(&mut self, now: Millis, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         match input {
@@ -142,13 +145,13 @@ impl WorkerStateMachine {
         actions
     }
 
-    /// Whether an assignment of this session at this revision may be acted on.
+    /// Returns `true` if an assignment from this session and revision may be acted on.
     fn is_current(&self, session: u64, revision: u64) -> bool {
         self.session.is_some_and(|(current, opened_at)| session == current && revision >= opened_at)
     }
 
-    /// The entry that opened the session has replaced every open run, so a run of an earlier session has no future.
-    /// A lease goes on: it is the registry's, not the session's.
+    /// Switches to a new session. Opening it replaced every unfinished run, so a run from an earlier session is
+    /// dropped. A lease is unaffected, because it does not belong to a session.
     fn opened(&mut self, session: u64, revision: u64) {
         if self.session.is_some_and(|(current, _)| current >= session) {
             return;
@@ -176,7 +179,7 @@ impl WorkerStateMachine {
             AssignmentKind::Serve(lease) => self.serve(lease, actions),
             AssignmentKind::Idle => self.idle(assignment.token),
             AssignmentKind::Retired(reason) => {
-                // A worker lost by silence may be registered again, so that is not remembered.
+                // Do not persist a `LOST` retirement, because a worker whose agent was silent may be registered again.
                 if reason != "LOST" && self.facts.retired.is_none() {
                     self.facts.retired = Some(reason);
                     actions.push(Action::Persist(self.facts.clone()));
@@ -187,7 +190,7 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Notes how much of the run's progress the registry knows; a lagging replica cannot take it back.
+    /// Records the run phase that the registry knows. It never moves backwards, even if a replica lags.
     fn note_reported(&mut self, reported: RunPhase) {
         if let DesiredState::Run { cleaning_run, .. } = &mut self.desired {
             cleaning_run.reported = cleaning_run.reported.max(reported);
@@ -202,7 +205,7 @@ impl WorkerStateMachine {
         } else if lease.epoch < self.facts.seen || lease.epoch != self.facts.epoch {
             return;
         }
-        // Interrupted once is interrupted for good, whatever a lagging replica shows.
+        // Once a lease is interrupted it stays interrupted, even if a lagging replica says otherwise.
         let before = match &self.desired {
             DesiredState::Lease(known) => known.epoch == lease.epoch && known.interrupted,
             DesiredState::Idle | DesiredState::Run { .. } => false,
@@ -210,7 +213,7 @@ impl WorkerStateMachine {
         self.desired = DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || before, ..lease });
     }
 
-    /// Nothing is to be done at `token`: what belongs to an earlier or that very token is over.
+    /// Handles an idle assignment, which ends any run or lease whose token is at most `token`.
     fn idle(&mut self, token: u64) {
         let over = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => cleaning_run.run <= token,
@@ -279,7 +282,7 @@ impl WorkerStateMachine {
         let begun = self.facts.executions.as_ref().filter(|known| known.epoch == epoch);
         let verdict = match begun {
             Some(known) if known.boot_id == asked.boot_id => JobVerdict::Begun,
-            // Which there were, and how they ended, may have gone with the power.
+            // The host has rebooted, so the records of the earlier executions may have been lost.
             Some(_) => JobVerdict::Interrupted,
             None => JobVerdict::Admitted,
         };
@@ -291,7 +294,8 @@ impl WorkerStateMachine {
         actions.push(Action::Job { epoch, verdict });
     }
 
-    /// The verdict for a job under this lease, where `open` is the one if the lease is open and its job is not lost.
+    /// Returns the verdict for starting a command under this lease, which is `if_open` if the lease is open and not
+    /// interrupted.
     fn verdict_for(&self, epoch: u64, open: JobVerdict) -> JobVerdict {
         match self.open.as_ref().filter(|lease| lease.epoch == epoch && self.holds(epoch)) {
             Some(lease) if lease.interrupted => JobVerdict::Interrupted,
@@ -304,12 +308,12 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Whether the newest assignment is this lease.
+    /// Returns `true` if the newest assignment is the lease with this epoch.
     fn holds(&self, epoch: u64) -> bool {
         matches!(&self.desired, DesiredState::Lease(lease) if lease.epoch == epoch)
     }
 
-    /// Brings what is under way nearer to the desired state: ends the old, and begins the new only when that has ended.
+    /// Moves toward the desired state. Superseded work is ended first, and new work starts only after it has ended.
     fn reconcile(&mut self, now: Millis, actions: &mut Vec<Action>) {
         self.close_superseded(actions);
         let desired_run = match &self.desired {
@@ -351,7 +355,7 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Begins what is desired; called only when nothing is under way.
+    /// Starts the desired run or opens the desired lease. Called only when no run is in progress.
     fn begin(&mut self, now: Millis, actions: &mut Vec<Action>) {
         match &self.desired {
             DesiredState::Idle => {}

@@ -1,25 +1,26 @@
-//! The state folder: what an agent remembers from one process to the next.
+//! The state directory, which holds everything that an agent must remember across restarts.
 //!
 //! ```text
-//!   lock              held by the one agent process that uses the folder, for its whole life
-//!   agent.json        the agent's lasting id and key, made once
-//!   place.json        where the folder was when the registry last took the agent on (see `place`)
-//!   incarnation.json  counted up before each OpenSession
-//!   execution.json    the certificate that is shown to lease holders, and its key
-//!   facts/W.json      the pool of local worker W and its facts (see `state::Facts`)
+//!   lock              held by the agent process that uses the directory, for its whole life
+//!   agent.json        the agent's permanent ID and key, generated once
+//!   place.json        the directory's location when the registry last accepted the agent (see `place`)
+//!   incarnation.json  a counter that is incremented before each OpenSession
+//!   execution.json    the TLS certificate that is presented to lease holders, and its key
+//!   facts/W.json      the pool and persistent state of local worker W (see `state::Facts`)
 //! ```
-//! The folders of leases lie beside these, in `workers/`, and belong to `host`.
 //!
-//! Files are exchanged, never changed (see [`AtomicFile::exchange`]), so that most are written again on a full disk. Where that
-//! fails all the same, as file systems that copy on write may have it, an agent still starts and its workers are cleaned, since
-//! that makes room: the lock needs no content, and an incarnation no file. A file that cannot be read is an error and not a fresh
-//! start: forgetting a token could let an old assignment clean a worker that is Busy again.
+//! The lease directories are next to these, in `workers/`, and are managed by `host`.
 //!
-//! Invariants
-//! * At most one process holds an open [`StateFolder`] of a path.
-//! * When a write has returned, a power cut does not undo it.
+//! Files are swapped atomically and never modified in place (see [`AtomicFile::exchange`]), so most can be rewritten
+//! even on a full disk. That can still fail on copy-on-write file systems. The agent then starts anyway and cleans its
+//! workers, which frees space: the lock needs no content, and an incarnation can be chosen without writing it. An
+//! unreadable file is an error, because forgetting a token could let a stale assignment wipe a worker that is Busy
+//! again.
 //!
-//! Never here: decisions about workers, the network.
+//! # Invariants
+//!
+//! * At most one process has a [`StateFolder`] open for a given path.
+//! * Once a write has returned, it survives a power failure.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -43,51 +44,53 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// For an agent that is ending, and for a child of its that is on its way to its own program and still has the lock.
+    /// How long to wait for the lock. It may still be held by an exiting agent, or by a child of it that has not yet
+    /// called exec.
     pub(super) const LETTING_GO: Duration = Duration::from_secs(1);
-    /// Bytes of a file at least: one block of any usual filesystem, and more than any content of ours.
+    /// The size to which files are padded, in bytes. It is one block on common file systems, and larger than any of the
+    /// contents.
     pub(super) const SPACE: usize = 4096;
 }
 
-/// Version of the files' format.
+/// The version of the file format.
 const FORMAT: u32 = 1;
 
-/// Why the state folder cannot be used.
+/// An error from using the state directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// Another agent process holds the folder.
+    /// Another agent process has locked the directory.
     #[error("state folder {} is in use by another agent process{}", path.display(), holder(*pid))]
     InUse {
-        /// The folder.
+        /// The path of the state directory.
         path: PathBuf,
-        /// Who holds it, when the lock file says so.
+        /// The PID of the process that holds the lock, if the lock file contains it.
         pid: Option<u32>,
     },
-    /// A file holds something that this version did not write.
+    /// A file is corrupt or was written by an incompatible version.
     #[error("{} is damaged or of another version: {reason}", path.display())]
     Damaged {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
-    /// The system refused.
+    /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file or folder.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
 impl FolderError {
-    /// Whether the disk had no room for something.
+    /// Returns `true` if the error was caused by a full disk.
     pub(super) fn is_full(&self) -> bool {
         matches!(self, FolderError::Io { source, .. } if atomic_file::is_full(source))
     }
 
-    /// Whether the disk takes nothing at all, as one that fails.
+    /// Returns `true` if the file system is read-only, as happens when a disk fails.
     pub(super) fn is_read_only(&self) -> bool {
         matches!(self, FolderError::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem)
     }
@@ -97,13 +100,13 @@ fn holder(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
 }
 
-/// Who the agent is, for ever.
+/// The agent's permanent identity.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
     format: u32,
-    /// The agent's id, `agent-` and 32 hexadecimal digits.
+    /// The agent's ID, which is `agent-` followed by 32 hexadecimal digits.
     pub id: String,
-    /// The agent's key; the registry keeps its SHA-256.
+    /// The agent's secret key. The registry stores its SHA-256 hash.
     pub key: [u8; 32],
 }
 
@@ -113,18 +116,19 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// What is remembered of one local worker.
+/// The saved state of one local worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerRecord {
     format: u32,
-    /// The pool it was registered in; it stays there until its row is retired, whatever the configuration says.
+    /// The pool in which the worker was registered. It stays in that pool until it is retired, even if the
+    /// configuration changes.
     pub pool: String,
-    /// Its facts.
+    /// The persistent state of the worker's state machine.
     pub facts: Facts,
 }
 
 impl WorkerRecord {
-    /// A record of a worker that is to be registered in `pool`.
+    /// Creates the record of a worker that is to be registered in `pool`.
     pub fn new(pool: &str, facts: Facts) -> WorkerRecord {
         WorkerRecord { format: FORMAT, pool: pool.to_owned(), facts }
     }
@@ -142,16 +146,16 @@ struct Certificate {
     pem: String,
 }
 
-/// An open state folder; the lock is held until it is dropped.
+/// An open state directory. Its lock is held until this is dropped.
 #[derive(Debug)]
 pub struct StateFolder {
     path: PathBuf,
-    /// Closed on exec, so that no job or supervisor keeps the lock when the agent is gone.
+    /// The lock file. It is closed on exec, so no job or supervisor keeps the lock after the agent has exited.
     _lock: File,
 }
 
 impl StateFolder {
-    /// Opens the folder, making it if need be, and takes its lock.
+    /// Opens and locks the state directory, creating it if needed.
     pub fn open(path: &Path) -> Result<StateFolder, FolderError> {
         make_folder(path)?;
         make_folder(&path.join("facts"))?;
@@ -173,17 +177,17 @@ impl StateFolder {
             }
             Err(source) => return Err(FolderError::Io { path: lock_path, source }),
         }
-        // For people, so it may fail: the lock is the flock, not the text.
+        // The PID is only informational, so ignore errors. The flock is what provides exclusion.
         let _ = lock.set_len(0).and_then(|()| lock.write_all(format!("{}\n", std::process::id()).as_bytes()));
         Ok(StateFolder { path: path.to_owned(), _lock: lock })
     }
 
-    /// Where it is.
+    /// Returns the path of the state directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The agent's identity, made at the first call.
+    /// Returns the agent's identity, generating it on first use.
     pub fn identity(&self) -> Result<Identity, FolderError> {
         let path = self.path.join("agent.json");
         if let Some(identity) = read::<Identity>(&path)? {
@@ -195,7 +199,8 @@ impl StateFolder {
         Ok(identity)
     }
 
-    /// The certificate that lease holders know this agent by, with its key as PEM; made at the first call.
+    /// Returns the certificate that identifies this agent to lease holders, and its key, as PEM. Generates them on
+    /// first use.
     pub fn certificate(&self) -> Result<String, FolderError> {
         let path = self.path.join("execution.json");
         if let Some(found) = read::<Certificate>(&path)? {
@@ -207,11 +212,12 @@ impl StateFolder {
         Ok(certificate.pem)
     }
 
-    /// Counts the incarnation up and syncs it; the answer has never been returned before. It is above `floor`, for a
-    /// registry that has seen higher ones than a folder put back from a backup.
+    /// Increments the incarnation, syncs it to disk and returns it. The same value is never returned twice.
     ///
-    /// What cannot be written on a full disk begins far above the last by chance. The registry refuses a lower one after it, and
-    /// says where it stands.
+    /// The result is above `floor`, which lets a directory restored from a backup catch up with the registry.
+    ///
+    /// If the disk is full, this returns an unsaved value that is higher by a large random amount. The registry refuses
+    /// a later, lower incarnation and reports its own, which then becomes the `floor`.
     pub fn next_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
         let path = self.path.join("incarnation.json");
         let last = match read::<Incarnation>(&path)? {
@@ -225,7 +231,7 @@ impl StateFolder {
         }
     }
 
-    /// What is remembered of a local worker, if it was ever served here.
+    /// Reads a local worker's record. Returns `None` if this agent has never served the worker.
     pub fn worker(&self, name: &str) -> Result<Option<WorkerRecord>, FolderError> {
         let path = self.worker_path(name);
         match read::<WorkerRecord>(&path)? {
@@ -234,7 +240,7 @@ impl StateFolder {
         }
     }
 
-    /// Writes and syncs what is to be remembered of a local worker.
+    /// Writes a local worker's record and syncs it to disk.
     pub fn save_worker(&self, name: &str, record: &WorkerRecord) -> Result<(), FolderError> {
         replace(&self.worker_path(name), record)
     }
@@ -267,10 +273,10 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {
         .map_err(|error| FolderError::Damaged { path: path.to_owned(), reason: error.to_string() })
 }
 
-/// Replaces a file by `value`, so that a crash at any point leaves the old content or the new.
+/// Atomically replaces a file with `value` as JSON, so that a crash leaves either the old or the new content.
 fn replace<T: Serialize>(path: &Path, value: &T) -> Result<(), FolderError> {
     let mut bytes = serde_json::to_vec(value).map_err(|error| io_error(path, error.into()))?;
-    // Blanks after the content mean nothing; with them a file has its space from the first write on.
+    // Pad with spaces, which JSON ignores, so that the first write reserves all the space that the file will need.
     bytes.resize(bytes.len().max(limits::SPACE), b' ');
     let temporary = path.with_extension("json.new");
     let file = AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::ContentAndName };

@@ -1,17 +1,17 @@
-//! One worker's task: carries out what its state machine wants done, in order.
+//! The task that drives one worker's state machine and performs its actions in order.
 //!
-//! Each input is one step of the machine, whose actions are done before the next input is taken; what takes long (a run, a
-//! report, the wait for a slot) is a task of its own and comes back as an input.
+//! All actions for one input are performed before the next input is read. Slow work, such as a cleaning run, a report
+//! or the wait for a slot, runs in a separate task and comes back as an input.
 //!
-//! A cleaning run does not wait for room to write that it was taken on: it is what makes room. It is written before the report, so
-//! that no lease can follow the run before. Should the agent die between, its next session gets another run. On a read-only disk
-//! nothing waits: no job can start there, and whoever asks for one is to hear why, as the report of a run says it.
+//! On a full disk, a cleaning run starts without waiting for its token to be saved, because cleaning is what frees
+//! space. The token is saved before the report, so no lease can follow an unsaved run. If the agent crashes in between,
+//! its next session gets a new run. On a read-only disk nothing waits for the write. No job can start there, and both
+//! job requests and cleaning reports should show the reason.
 //!
-//! Invariants
-//! * What follows a `Persist` in a step's actions happens only once that is on disk, but for a run on a full disk, and where none can
-//!   be written.
+//! # Invariants
 //!
-//! Never here: decisions, see `state`.
+//! * Actions that follow a `Persist` run only after it has reached the disk, except for a cleaning run on a full disk
+//!   and on a read-only disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,10 +25,11 @@ use crate::failpoint;
 use crate::worker::state::{Action, AssignedLease, CleaningRun, Facts, Input, JobVerdict, WorkerStateMachine};
 use crate::worker::state_folder::{FolderError, WorkerRecord};
 
-/// Pause between tries to write facts, as on a full disk. Nothing else happens to the worker meanwhile.
+/// The delay between attempts to save the worker's record, for example on a full disk. The worker makes no progress in
+/// the meantime.
 const PERSIST_PAUSE: Duration = Duration::from_secs(1);
 
-/// One worker's task.
+/// The task that owns one worker's state machine.
 pub(super) struct WorkerTask {
     name: String,
     local: String,
@@ -37,16 +38,16 @@ pub(super) struct WorkerTask {
     lease: Option<AssignedLease>,
     last: Option<AssignedLease>,
     gate: Arc<Mutex<()>>,
-    /// Weak, so that the task ends when no other sender is left.
+    /// A sender for the task's own inputs. It is weak, so that the task ends when all other senders are gone.
     inputs: mpsc::WeakUnboundedSender<Message>,
     publish: watch::Sender<WorkerStatus>,
     began: Instant,
     wake: Option<u64>,
-    /// The facts are not on disk: there was no room for them.
+    /// Whether the latest facts could not be saved because the disk was full or read-only.
     unsaved: bool,
-    /// Ends the wait for a slot.
+    /// Cancels the current wait for a cleaning slot.
     waiting: Option<CancellationToken>,
-    /// The slot that has just been granted, until a run takes it.
+    /// The cleaning slot that was just granted, until a run takes it.
     slot: Option<OwnedSemaphorePermit>,
     run: Option<(u64, CancellationToken)>,
     report: Option<(u64, CancellationToken)>,
@@ -55,7 +56,7 @@ pub(super) struct WorkerTask {
 }
 
 impl WorkerTask {
-    /// The task of a worker with this record, which does not run yet. It sends to itself through `inputs`.
+    /// Creates the task for a worker without starting it. The task sends messages to itself through `inputs`.
     pub(super) fn new(
         local: String,
         record: WorkerRecord,
@@ -86,7 +87,7 @@ impl WorkerTask {
         }
     }
 
-    /// Runs until the agent stops or no sender is left.
+    /// Processes messages until the agent stops or all senders are dropped.
     pub(super) async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
         let stop = self.context.stop.clone();
         loop {
@@ -105,7 +106,7 @@ impl WorkerTask {
             let Some(message) = message else { break };
             self.handle(message).await;
         }
-        // Runs and reports are tasks of the tracker, which waits for them.
+        // Only cancel the run and the report. The task tracker waits for them.
         for (_, cancel) in self.run.iter().chain(&self.report) {
             cancel.cancel();
         }
@@ -133,7 +134,7 @@ impl WorkerTask {
                 return;
             }
         }
-        // A slot that no run took goes back.
+        // Release the slot if no run took it.
         self.slot = None;
         self.publish.send_replace(WorkerStatus {
             facts: self.machine.facts().clone(),
@@ -144,7 +145,7 @@ impl WorkerTask {
         });
     }
 
-    /// Carries out an action; false when the agent stops and nothing may follow it.
+    /// Performs one action. Returns `false` if the agent is stopping and the remaining actions must be skipped.
     async fn act(&mut self, action: Action) -> bool {
         match action {
             Action::Persist(facts) => {
@@ -191,7 +192,7 @@ impl WorkerTask {
             }
             Action::Job { verdict, .. } => {
                 if let Some(answer) = self.job_answer.take() {
-                    // The caller may have gone; the fact stays written down, and the next call finds the job begun.
+                    // The caller may have disconnected. The job stays recorded, so a retry finds it.
                     let _ = answer.send(verdict);
                 }
             }
@@ -199,8 +200,10 @@ impl WorkerTask {
         true
     }
 
-    /// Writes the facts and does not return before they are synced, for what follows relies on them. False when the
-    /// agent stops before that. `cleans`: what follows has no lease, and does not wait for room.
+    /// Saves the facts, retrying until they are synced, because later actions rely on them. Returns `false` if the
+    /// agent stops first.
+    ///
+    /// Does not wait on a read-only disk, or on a full disk if `is_cleaning` says that no lease depends on the write.
     async fn persist(&mut self, facts: Facts, cleans: bool) -> bool {
         let record = WorkerRecord::new(&self.pool, facts);
         while let Err(error) = self.save(&record).await {

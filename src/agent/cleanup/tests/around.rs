@@ -1,6 +1,7 @@
-//! What a job leaves on the host outside its folders: objects, sockets, changes of what is guarded.
+//! Tests the cleanup of leftovers outside a job's directories: IPC objects, sockets and changes to guarded paths.
 //!
-//! The host is not the tests' alone. What has the agent's own user is tried where it is, in `tests/dirt`.
+//! These tests share the host with other tests. Cases in which jobs run as the agent's user need a private host and are
+//! in `tests/dirt`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -16,7 +17,7 @@ use crate::residue::{baseline, ipc_objects};
 use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
-/// A worker with a user of its own whose jobs have the host's own places; none where there are no such users.
+/// Returns a worker that has a dedicated user but no namespaces, or `None` if dedicated users are unavailable.
 fn owned() -> Option<Bench> {
     let bench = Bench::in_open_folder(&["namespaces"]);
     if bench.roots.uid().is_some() {
@@ -81,7 +82,7 @@ async fn who_holds_a_socket_of_the_workers_user_is_ended() {
 async fn a_socket_that_somebody_else_holds_is_left_and_named() {
     let Some(bench) = owned() else { return };
     let uid = bench.roots.uid().unwrap();
-    // As if the worker's job had handed it over.
+    // Simulate a socket that the worker's job passed to this process.
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::fs::fchown(&socket, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))).unwrap();
     let receipt = clean(&bench, 8, &plan(&SOCKETS)).await;
@@ -94,7 +95,7 @@ async fn a_socket_that_somebody_else_holds_is_left_and_named() {
     assert_eq!(step(&clean(&bench, 9, &plan(&SOCKETS)).await, "sockets").outcome(), Outcome::Done);
 }
 
-/// A plan whose last step guards this path, and lets the rest of the host be.
+/// Returns a plan whose last step guards `path` and ignores other changes on the host.
 fn guarding(path: &str) -> CleaningPlan {
     let mut plan = plan(&ALL);
     let subjects = ["ipc", "queues", "memory", "temporary", "timers", "users"].map(str::to_owned);
@@ -143,11 +144,11 @@ async fn what_a_later_hook_changes_of_the_guarded_is_residue() {
     assert!(last.outcome() == Outcome::Failed && last.evidence.contains("residue=1 [guarded "), "{last:#?}");
 }
 
-/// Words of the tests that leave something in shared memory.
+/// The tags of the tests that leave files in shared memory.
 const WORDS: [&str; 3] = ["left", "used", "shared"];
 
-/// The default plan's kinds. What other tests leave for a while in places that they share with the one of this word is in
-/// order.
+/// Returns a plan with the default steps. It ignores the leftovers of all concurrent tests except the one with this
+/// tag.
 fn whole(word: &str) -> CleaningPlan {
     let more = [("ipc", Kind::Ipc), ("sockets", Kind::Sockets), ("baseline", Kind::Baseline)];
     let mut plan = plan(&[&ALL[..], &more].concat());
@@ -158,8 +159,8 @@ fn whole(word: &str) -> CleaningPlan {
     plan
 }
 
-/// Files in shared memory, by a word of the test's own; gone with it. Temporary ones may be another test's, and are tried in
-/// `tests/dirt`.
+/// Two files in `/dev/shm`, named after a test's tag and deleted on drop. Leftovers in `/tmp` could belong to other
+/// tests, so `tests/dirt` covers those.
 struct Left([PathBuf; 2]);
 
 impl Left {
@@ -198,13 +199,13 @@ async fn what_an_uncontained_job_leaves_keeps_the_worker_from_use_until_an_opera
         }
         assert!(!receipt.shared_residue, "there is no other worker");
     }
-    // Without it a new container would be nobody's: no job has run.
+    // This file records that a job has run. Without it, a new container would not be attributed to the worker.
     let noted = || bench.roots.kept().join("activity").exists();
     assert!(noted());
     baseline::accept_named(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &whole("left")).await);
     assert!(!noted(), "what others order from here on is no job's");
-    // What is in order now was not made by the next job.
+    // The accepted files must not be blamed on the next job.
     bench.start(11, "true").await;
     assert_clean(&bench, &clean(&bench, 12, &whole("left")).await);
     drop(left);
@@ -261,7 +262,7 @@ async fn a_further_folder_in_a_shared_place_is_no_residue() {
     let spec = supervisor::JobSpec { command: vec!["true".into()], folders: folders.clone(), ..Default::default() };
     crate::worker::start_job(&bench.roots.lease(7), &spec).await.unwrap();
     let mut plan = CleaningPlan { folders, ..whole("") };
-    // Nothing is allowed: only what the worker's own user has counts.
+    // With no allowances, only files owned by the worker's user count as leftovers.
     plan.steps.last_mut().unwrap().baseline = None;
     let receipt = clean(&bench, 8, &plan).await;
     fs::remove_dir(&folder).unwrap();

@@ -1,7 +1,7 @@
-//! Waiting for a grant: the lease that a caller speaks of, as this agent's own watch shows it.
+//! Waits for the agent's watch to deliver the lease that a caller presents.
 //!
-//! A holder may come before the watch has shown its lease. The caller's word is not enough to serve it, and the absence
-//! of the lease here is not enough to refuse it.
+//! A lease holder can arrive before the watch has delivered its lease. The agent cannot serve it on the caller's claim
+//! alone, and cannot reject it just because the lease is not known yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use crate::worker::link::is_refusal;
 use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
 
-/// How long a grant is waited for.
+/// The maximum time to wait for the watch to deliver a lease.
 const WAIT: Duration = Duration::from_secs(5);
-/// Once the watch has passed the grant's revision, the worker's task shows it within this time, if it is true.
+/// How long the worker's task may take to publish a lease after the watch has passed the revision that granted it.
 const SHOW: Duration = Duration::from_millis(250);
 
-/// Callers for whom the registry is asked at the same time: none of them has proved anything yet.
+/// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
 static ASKING: Semaphore = Semaphore::const_new(16);
 
-/// The open lease with the proof's epoch, as soon as it is seen.
+/// Waits until the lease with the proof's epoch is open, and returns it. Fails if it is stale or does not appear in
+/// time.
 pub(super) async fn wait(
     workers: &Arc<Workers>,
     handle: &WorkerHandle,
@@ -64,8 +65,10 @@ pub(super) async fn wait(
     Err(ask(workers, proof).await)
 }
 
-/// What the registry says of an epoch that the watch has not shown. It may prove the caller wrong; it cannot prove it
-/// right, because only the watch brings what a lease needs here.
+/// Asks the registry about an epoch that the watch has not delivered, and returns the error for the caller.
+///
+/// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
+/// serve it.
 async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
     let Ok(_asking) = ASKING.try_acquire() else { return not_seen(proof) };
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
@@ -84,7 +87,8 @@ async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
     }
 }
 
-/// The epoch is not the worker's lease; `newer` is what superseded it, zero where the worker has no lease.
+/// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
+/// zero if the worker has no lease.
 pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
     let words = format!("the lease with epoch {} is not the worker's present one", proof.epoch);
     let (presented, current) = (proof.epoch.to_string(), newer.to_string());
@@ -92,7 +96,7 @@ pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
     refused(Code::FailedPrecondition, "STALE_LEASE", &words, &facts)
 }
 
-/// The grant may be true, but has not been seen here.
+/// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
 pub(super) fn not_seen(proof: &LeaseProof) -> Status {
     let words = "the agent has not heard of this lease yet; try again";
     refused(Code::Unavailable, "GRANT_NOT_SEEN", words, &[("worker", &proof.worker)])

@@ -1,9 +1,7 @@
-//! A piece of input on its way from a caller to a job.
+//! Delivers chunks of input from a caller to a job.
 //!
-//! The caller is answered once something of it was taken. So one whose job is behind need not send the same bytes again and
-//! again, and pieces may overtake each other on the way.
-//!
-//! Never here: who may write; where input is kept.
+//! A call returns only when some of its bytes have been accepted, or after a timeout. A caller therefore does not have
+//! to resend the same bytes repeatedly to a slow job, and chunks may arrive out of order.
 
 use std::io;
 use std::time::Duration;
@@ -14,22 +12,22 @@ use crate::host::LeasePaths;
 use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
-/// For how long a caller waits here: well below the time that it gives a call.
+/// How long a call waits for the job to accept input. This is well below the client's own timeout.
 pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks whether there is room: first, and at most. So a job that does not read costs little, and one that begins to
-/// has all that waits for it until the next look.
+/// The initial and maximum intervals between checks for buffer space. Backing off keeps a job that does not read cheap,
+/// and once it reads, the buffered input lasts until the next check.
 pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What came of a piece.
+/// The result of offering a chunk of input to a job.
 #[derive(Debug)]
 pub(super) struct OfferedInput {
     pub(super) answer: WriteInputResponse,
-    /// Nothing was taken, and something may be soon.
+    /// Whether the call should wait and retry, because nothing was accepted but the job may still read.
     pub(super) waits: bool,
 }
 
-/// Takes what there is room for; none if no such command was started.
+/// Writes as much of the input as fits. Returns `None` if the command was never started.
 pub(super) fn offer(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
     let until = request.offset.saturating_add(request.data.len() as u64);
     let (accepted, waits) = match supervisor::execution_state(lease)? {
@@ -39,7 +37,7 @@ pub(super) fn offer(lease: &LeasePaths, request: &WriteInputRequest) -> io::Resu
             let untaken = accepted < until && accepted <= request.offset;
             (accepted, untaken && !supervisor::input_has_ended(lease)?)
         }
-        // Nobody reads it, and whoever writes on is not to wait for that.
+        // The job will never read this input. Report it as accepted, so that the writer does not wait.
         ExecutionState::Ended(_) | ExecutionState::Lost { .. } => {
             (supervisor::write_input(lease, 0, &[], false)?.max(until), false)
         }

@@ -1,8 +1,7 @@
-//! OutputService: a job's commands and output, for its holder and for visitors, also after its lease.
+//! The gRPC `OutputService`, through which lease holders and visitors read a job's commands and output, even after its
+//! lease has ended.
 //!
-//! Each call reads one part and is judged by itself, so that whoever has lost the right gets no further line.
-//!
-//! Never here: where output lies; see `supervisor::commands`.
+//! Each call returns one chunk and is authorized separately, so a caller that has lost access gets no more output.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStringExt as _;
@@ -23,17 +22,19 @@ use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
 use crate::{cleanup, transfer};
 
-/// Bytes of each stream in one answer: both are well below the 4 MiB that gRPC's receivers take.
+/// The maximum number of bytes per stream in one response. Both streams together stay well below gRPC's default limit
+/// of 4 MiB.
 const CHUNK: usize = 1 << 20;
-/// The longest wait for output.
+/// The maximum time for which a call waits for new output.
 const WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
-    /// What is known of the job, and whether its list of commands is final. The caller is its holder, unless the cluster has vouched for it.
+    /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
+    /// checks that the caller holds the lease.
     async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
-        // Before the commands are read: none is started after this.
+        // Read the status before the commands, so that no command can be missed if the lease is over.
         let status = handle.status().borrow().clone();
         let open = status.lease.filter(|open| open.epoch == proof.epoch);
         let is_over = open.is_none() && status.facts.seen > proof.epoch;
@@ -77,7 +78,7 @@ impl OutputService for Executions {
         let (lease, job, _) = self.job(proof, visit.is_some()).await?;
         let (id, commands) = (Some(&*request.id).filter(|id| !id.is_empty()), job.map(|job| job.commands));
         let commands = commands.unwrap_or_default();
-        // Only an id that is on record becomes a path.
+        // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
         let command = command.ok_or_else(|| not_kept(true))?;
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
@@ -102,9 +103,10 @@ impl OutputService for Executions {
     }
 }
 
-/// `is_last`: whoever has all of this has what the job was run for.
+/// Reads the next chunk of each stream. If `is_last` is set, this is the job's final command, and reading it to the end
+/// marks the job as read.
 fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
-    // Asked before the output is read: what had ended by now has written all.
+    // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {
         let chunk = commands::peek(execution, stream, offset, CHUNK)?;

@@ -1,6 +1,4 @@
-//! A job's output on its way to who is attached, and then its end.
-//!
-//! Never here: who may attach.
+//! Streams a job's output, followed by its exit status, to an attached client.
 
 use std::io;
 
@@ -13,15 +11,16 @@ use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 
 mod limits {
-    /// Bytes of one part of the output: many, so that large outputs are fast, and well below the 4 MiB that gRPC's receivers
-    /// take.
+    /// The maximum number of bytes in one output message. It is large for throughput, but well below gRPC's default
+    /// limit of 4 MiB.
     pub(super) const CHUNK: usize = 256 << 10;
-    /// Rounds of reading before it is asked whether the job has ended: some of its processes may write for ever.
+    /// The maximum number of reads between two checks of whether the job has ended. Its background processes may never
+    /// stop writing.
     pub(super) const ROUNDS: u32 = 64;
 }
 
-/// Sends output from these offsets on until the job has ended and all of it is sent; then how it ended, or none when
-/// what it left was removed meanwhile.
+/// Sends output from the given offsets until the job has ended and everything is sent. Returns the exit status, or
+/// `None` if the job's files were removed in the meantime.
 pub(super) async fn send_output(
     lease: &LeasePaths,
     stdout: u64,
@@ -31,7 +30,7 @@ pub(super) async fn send_output(
     let changes = Changes::of(lease);
     let mut readers = (Reader::new(lease, Stream::Stdout, stdout), Reader::new(lease, Stream::Stderr, stderr));
     loop {
-        // Asked before the output is read: what had ended by now has written all that it ever will.
+        // Check the state before reading. A command that had ended by then has written all of its output.
         let state = execution_state(lease).await?;
         let mut is_all = false;
         for _ in 0..limits::ROUNDS {
@@ -41,13 +40,13 @@ pub(super) async fn send_output(
             if is_all {
                 break;
             }
-            // In turn: neither waits for the end of the other.
+            // Alternate between the streams, so that neither starves the other.
             for part in [stdout.map(Part::Stdout), stderr.map(Part::Stderr)].into_iter().flatten() {
                 send(parts, part).await;
             }
         }
         match state {
-            // What the job left in the background may go on writing.
+            // Background processes may keep writing, so stop at the output that existed when the job ended.
             ExecutionState::Ended(exit) if is_all || has_sent_all(&readers, &exit) => {
                 send_missing(&readers, &exit, parts).await;
                 return Ok(Some(status_of(&exit)));
@@ -62,12 +61,13 @@ pub(super) async fn send_output(
     }
 }
 
-/// Whether all is sent that there was at the job's end.
+/// Returns `true` if all output that existed when the job ended has been sent.
 fn has_sent_all((stdout, stderr): &(Reader, Reader), exit: &Exit) -> bool {
     stdout.offset() >= exit.stdout_bytes && stderr.offset() >= exit.stderr_bytes
 }
 
-/// What was lost at the end is followed by nothing that would show it.
+/// Sends an empty chunk at the final offset of each stream whose tail was lost. Otherwise the client could not detect
+/// the gap.
 async fn send_missing(
     (stdout, stderr): &(Reader, Reader),
     exit: &Exit,
@@ -82,11 +82,11 @@ async fn send_missing(
 }
 
 async fn send(parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>, part: Part) {
-    // When the reader has gone, the task that called this is dropped at its next wait.
+    // If the client has disconnected, the calling task is dropped at its next await point.
     let _ = parts.send(Ok(AttachExecutionResponse { part: Some(part) })).await;
 }
 
-/// The next bytes of each stream.
+/// Reads the next chunk of each stream, and hands the readers back.
 async fn read(
     (mut stdout, mut stderr): (Reader, Reader),
 ) -> Result<((Reader, Reader), Option<OutputChunk>, Option<OutputChunk>), Status> {

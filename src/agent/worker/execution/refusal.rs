@@ -1,6 +1,5 @@
-//! The errors of executions: a code, a typed reason of domain `remuda`, and whether there was an effect.
-//!
-//! Never here: deciding that something is refused.
+//! Builds the gRPC errors of the execution service. Each has a status code and a machine-readable reason, and says
+//! whether the call had an effect.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,17 +7,17 @@ use std::io;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// The domain of every reason.
+/// The `ErrorInfo` domain of all reasons.
 const DOMAIN: &str = "remuda";
 
-/// A refusal with its facts; nothing was done.
+/// Returns the error for a request that was refused and had no effect. `facts` become the error's metadata.
 pub(super) fn refused(code: Code, reason: &str, words: &str, facts: &[(&str, &str)]) -> Status {
     let mut metadata: HashMap<String, String> = facts.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
     Status::with_error_details(code, words, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
 }
 
-/// A request that is invalid by itself, with all that is wrong with it.
+/// Returns the error for an invalid request, listing all invalid fields.
 pub(super) fn invalid(wrong: &[(&str, String)]) -> Status {
     let mut details = ErrorDetails::new();
     let outcome = HashMap::from([("outcome".into(), "absent".into())]);
@@ -30,7 +29,7 @@ pub(super) fn invalid(wrong: &[(&str, String)]) -> Status {
     Status::with_error_details(Code::InvalidArgument, words.join("; "), details)
 }
 
-/// The host failed; whether there was an effect is not known.
+/// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.
 pub(super) fn failed(error: &io::Error) -> Status {
     tracing::error!(%error, "a call about a job failed on this host");
     let unknown = HashMap::from([("outcome".into(), "unknown".into())]);
@@ -38,7 +37,8 @@ pub(super) fn failed(error: &io::Error) -> Status {
     Status::with_error_details(Code::Internal, format!("the agent's host reported an error: {error}"), details)
 }
 
-/// The agent stops; the job goes on, and the next agent serves it.
+/// Returns the error for a call that arrives while the agent is stopping. The job keeps running, and the next agent
+/// process serves it.
 pub(super) fn stopping() -> Status {
     refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs go on, so try again", &[])
 }

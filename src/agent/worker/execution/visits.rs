@@ -1,13 +1,13 @@
-//! Visits: somebody is let into a job by the cluster's word, in place of the lease's secret.
+//! Visits, which give an account access to a job on the cluster's authority, without the lease's secret.
 //!
-//! The cluster is asked when a visit is first presented, and again every two seconds while it is in use. It ends here when the cluster
-//! says so, or has not confirmed it for a while, and after an hour by this host's clock. Its processes are killed then.
+//! The agent verifies a visit with the cluster when it is first presented, and every two seconds while it is in use.
+//! The visit ends when the cluster rejects it, when the cluster has not confirmed it for a while, or after an hour by
+//! this host's clock. Its processes are then killed.
 //!
-//! Invariants
-//! * A visitor reaches only the commands of its own visit.
-//! * No visitor's process outlives the agent's knowledge of the visit: an agent that starts ends all that it finds.
+//! # Invariants
 //!
-//! Never here: who may visit; the cluster decides that.
+//! * A visitor can access only the commands of its own visit.
+//! * A visitor's processes never outlive the agent's knowledge of the visit. A restarted agent kills all that it finds.
 
 use std::collections::HashMap;
 use std::io;
@@ -35,37 +35,37 @@ use crate::worker::link::is_refusal;
 mod limits {
     use std::time::Duration;
 
-    /// Between two questions to the cluster.
+    /// The interval at which a visit is verified with the cluster.
     pub(super) const CHECK: Duration = Duration::from_secs(2);
-    /// Without an answer: longer than an election.
+    /// How long a visit lasts without confirmation from the cluster. This is longer than a leader election.
     pub(super) const UNCONFIRMED: Duration = Duration::from_secs(15);
-    /// The cluster's own limit, whose clock stands still without a leader.
+    /// The maximum duration of a visit. The cluster has the same limit, but its clock stops while it has no leader.
     pub(super) const LONGEST: Duration = Duration::from_secs(3_600);
-    /// Searches for the processes of a visit: they may fork meanwhile.
+    /// The maximum number of scans for a visit's processes, which may fork while they are being killed.
     pub(super) const SEARCHES: u32 = 20;
 }
 
-/// Callers for whom the cluster is asked at the same time: none of them has proved anything yet.
+/// Limits concurrent visit lookups in the cluster, because they are made on behalf of unauthenticated callers.
 static ASKING: Semaphore = Semaphore::const_new(16);
 
-/// The visits that are in use, by worker, epoch and the hash of their secrets.
+/// The visits that are in use, keyed by worker, epoch and the hash of the visit's secret.
 pub(super) type Visits = Mutex<HashMap<(String, u64, [u8; 32]), Arc<Visit>>>;
 
 /// A visit that the cluster has confirmed.
 #[derive(Debug)]
 pub struct Visit {
-    /// What the ids of its commands begin with.
+    /// The prefix of the execution IDs of this visit's commands.
     prefix: String,
     enters: bool,
-    /// It was presented since it was last confirmed.
+    /// Whether the visit has been presented since it was last confirmed.
     is_used: AtomicBool,
-    /// It may have processes.
+    /// Whether the visit may have started processes.
     has_run: AtomicBool,
     pub(super) ended: CancellationToken,
 }
 
 impl Visit {
-    /// The id that a command of the visitor's has under the lease.
+    /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
     pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
         let words = if self.enters { "a visitor has only commands with an id" } else { "this visit is only to read" };
         let id =
@@ -74,7 +74,7 @@ impl Visit {
         Ok(format!("{}{id}", self.prefix))
     }
 
-    /// What its processes are known by.
+    /// Returns the environment value that identifies this visit's processes.
     pub(super) fn mark(&self, lease: &LeasePaths) -> String {
         mark(lease, &self.prefix)
     }
@@ -89,7 +89,7 @@ pub(super) fn ended() -> Status {
 }
 
 impl Executions {
-    /// The visit that a caller presents; none for any other secret.
+    /// Verifies and returns the visit that a caller presents. Returns `None` if the secret is not that of a visit.
     pub(super) async fn visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
@@ -122,14 +122,15 @@ impl Executions {
         Ok(Some(Arc::clone(visit)))
     }
 
-    /// Whether the visitor may enter, if the visit lasts.
+    /// Verifies a visit with the cluster. Returns `true` if the visitor may run commands, and `false` if it may only
+    /// read.
     async fn ask(&self, proof: &LeaseProof) -> Result<bool, Error> {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
         let answer = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
         Ok(answer.visit.is_some_and(|visit| visit.enters))
     }
 
-    /// Returns when the visit has ended, or nothing of it is left here.
+    /// Keeps verifying a visit. Returns when it has ended or is no longer in use.
     async fn watch(&self, proof: &LeaseProof, visit: &Visit) {
         let (began, mut confirmed) = (Instant::now(), Instant::now());
         let is_open = || {
@@ -141,11 +142,12 @@ impl Executions {
             {
                 let mut visits = self.visits.lock();
                 let is_used = visit.is_used.swap(false, Ordering::Relaxed);
-                // Beside the table and this task, each call that is under way has it.
+                // The table and this task hold one reference each, so any further reference belongs to a call in
+                // progress.
                 let mine = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
                 let is_held = visits.values().any(|known| mine(known) && Arc::strong_count(known) > 2);
                 if !(is_used || is_held || (visit.has_run.load(Ordering::Relaxed) && is_open())) {
-                    // Whoever presents it again is asked about anew.
+                    // If the visit is presented again, it is verified again.
                     visits.retain(|_, known| !mine(known));
                     return;
                 }
@@ -158,12 +160,12 @@ impl Executions {
         }
     }
 
-    /// Kills the processes of the visitors' commands whose ids begin so.
+    /// Kills the processes of all commands whose execution IDs start with `prefix`.
     pub(super) async fn end_commands(&self, worker: &str, epoch: u64, prefix: &str) {
         let (Ok(lease), Some(handle)) = (self.lease(worker, epoch, None), self.workers.handle(worker)) else { return };
-        // One may be starting.
+        // Take the gate, because a command may be starting.
         let (_gate, prefix) = (handle.gate().await, prefix.to_owned());
-        // A failure is logged, and what is left ends with the lease.
+        // `blocking` logs any failure. Surviving processes are killed when the lease ends.
         let _ = blocking(move || kill(&lease, &prefix)).await;
     }
 }
@@ -188,7 +190,7 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
             break;
         }
         for id in process::descendants(&all, &found).into_iter().chain(found) {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = process::signal(id, rustix::process::Signal::KILL, false);
         }
     }

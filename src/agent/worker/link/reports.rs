@@ -1,8 +1,6 @@
-//! Cleaning reports over streams, one to each replica, for a process that speaks for thousands of workers.
+//! Sends cleaning reports over one stream per replica, for a process that represents thousands of workers.
 //!
-//! A streamed report is one attempt like any other: the client library sends it again where the stream broke.
-//!
-//! Never here: trying again.
+//! A streamed report is an ordinary attempt. If the stream breaks, the report is retried like any other call.
 
 use remuda_client::pipe::{self, Calls, Outgoing, Pipes, status_of};
 use remuda_client::{Attempt, Call as _, Error, signed};
@@ -14,7 +12,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::Link;
 
-/// The streams of a link.
+/// A link's report streams, one per replica.
 #[derive(Default)]
 pub(super) struct Streams(Pipes<ReportCalls>);
 
@@ -24,19 +22,20 @@ impl std::fmt::Debug for Streams {
     }
 }
 
-/// Reports of cleaning runs.
+/// Adapts cleaning reports to the client library's streamed calls.
 struct ReportCalls;
 
 impl Link {
-    /// Reports a cleaning run over a stream, until a replica decides it.
+    /// Reports a cleaning run over a stream, retrying until the registry accepts or refuses the report.
     ///
     /// # Errors
-    /// The registry's refusal.
+    ///
+    /// Returns the registry's refusal.
     pub async fn report(&self, report: &v1::ReportCleaningRequest) -> Result<v1::ReportCleaningResponse, Error> {
         Ok(self.call(|attempt| self.report_once(report.clone(), attempt)).await?.answer)
     }
 
-    /// One attempt: over the stream, or alone where the replica knows no streams.
+    /// Makes one attempt to send a report. Uses a unary call if the replica does not support streams.
     async fn report_once(
         &self,
         report: v1::ReportCleaningRequest,

@@ -1,30 +1,28 @@
-//! The final heartbeat of an agent that leaves for good. It confirms that the workers are retired, so that the cluster can delete
-//! their records sooner.
-//!
-//! Never here: sending heartbeats, which say it.
+//! Sends a final heartbeat when an agent leaves permanently. It acknowledges that the workers are retired, so that the
+//! cluster can delete their records sooner.
 
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-/// What is said of retired workers.
+/// Tracks which retirements the agent has acknowledged to the cluster, and can trigger an early heartbeat.
 #[derive(Debug, Default)]
 pub struct Farewell {
-    /// Those that the last heartbeat named that was answered.
+    /// The retired workers listed in the last heartbeat that received a response.
     named: watch::Sender<Vec<String>>,
-    /// Has the next heartbeat sent at once.
+    /// Wakes the heartbeat loop so that it sends the next heartbeat immediately.
     hurry: Notify,
 }
 
 impl Farewell {
-    /// Waits until the cluster has heard that these workers are known to be retired.
+    /// Triggers a heartbeat and waits until one that lists these retired workers has received a response.
     pub(crate) async fn said(&self, retired: &[String]) {
         let mut named = self.named.subscribe();
         self.hurry.notify_one();
         drop(named.wait_for(|named| retired.iter().all(|worker| named.contains(worker))).await);
     }
 
-    /// A heartbeat that named these was answered.
+    /// Records that a heartbeat that listed these retired workers has received a response.
     pub(super) fn answered(&self, retired: Vec<String>) {
         self.named.send_replace(retired);
     }

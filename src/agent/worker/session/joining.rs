@@ -1,8 +1,7 @@
-//! How an agent joins a cluster that requires accounts: once, by the token of an account that is there for this.
+//! Enrolls an agent in a cluster that requires accounts.
 //!
-//! From then on its own key is its access token.
-//!
-//! Never here: when to join.
+//! The agent joins once, with the token of an account that has the `join` role. From then on, its own key serves as its
+//! access token.
 
 use remuda_client::{AccessToken, Client, ClientBuilder, Error};
 use remuda_wire::v1;
@@ -10,21 +9,22 @@ use remuda_wire::v1;
 use crate::config::AgentConfig;
 use crate::worker::state_folder::Identity;
 
-/// The way to join.
+/// The client settings, including the join token, with which an agent can join the cluster.
 #[derive(Debug, Clone)]
 pub struct Joining(ClientBuilder);
 
 impl Joining {
-    /// As the settings say, if they do.
+    /// Returns the join settings from the configuration, or `None` if `join_file` is not set.
     pub fn of(config: &AgentConfig) -> Option<Self> {
         let builder = Client::builder(&config.endpoints).token_file(config.join_file.as_ref()?);
         Some(Self(config.ca.iter().fold(builder, ClientBuilder::ca_file)))
     }
 
-    /// Joins. To do so again changes nothing.
+    /// Enrolls the agent in the cluster. This is idempotent.
     ///
     /// # Errors
-    /// The file has no token, or the cluster refuses it.
+    ///
+    /// Returns an error if the file contains no token or the cluster refuses it.
     pub async fn join(&self, identity: &Identity) -> Result<(), Error> {
         let key_sha256 = AccessToken::of_agent(&identity.id, identity.key).hash().0.to_vec();
         let request = v1::EnrolAgentRequest { agent_id: identity.id.clone(), key_sha256 };

@@ -1,23 +1,21 @@
-//! How far a session's watch is behind the leader.
-//!
-//! Never here: the watch itself.
+//! Tracks how far a session's assignment watch lags behind the leader.
 
 use std::time::{Duration, Instant};
 
-/// A watch that has not shown for this long what the leader is known to have applied is dropped.
+/// How long a watch may take to reach a revision that the leader is known to have applied, before it is dropped.
 const BEHIND: Duration = Duration::from_secs(2);
 
-/// What watch and heartbeats of one session tell each other.
+/// The state that a session's watch and heartbeats share in order to detect lag.
 #[derive(Debug)]
 pub(super) struct WatchLag {
-    /// The last revision and term that the watch has passed.
+    /// The latest revision and term that the watch has passed.
     pub(super) passed: (u64, u64),
-    /// A revision of the leader's that the watch has not passed, and since when it is known.
+    /// A leader revision that the watch has not reached yet, and the time at which the agent learned of it.
     pub(super) missing: Option<(u64, Instant)>,
 }
 
 impl WatchLag {
-    /// A watch that is to begin at this revision.
+    /// Creates the state for a watch that starts at this revision.
     pub(super) fn new(revision: u64) -> Self {
         Self { passed: (revision, 0), missing: None }
     }
@@ -33,7 +31,7 @@ impl WatchLag {
         }
     }
 
-    /// More is on its way of what the watch is showing.
+    /// Restarts the lag timer, because the watch is still making progress.
     pub(super) fn goes_on(&mut self, now: Instant) {
         if let Some((_, since)) = &mut self.missing {
             *since = now;

@@ -1,6 +1,5 @@
-//! What a worker's state machine wants done, and how it answers requests for jobs.
-//!
-//! Never here: carrying it out, see `worker::task`.
+//! The actions that a worker's state machine requests, and its verdicts on requests to start jobs. `worker::task`
+//! performs the actions.
 
 use std::sync::Arc;
 
@@ -10,78 +9,82 @@ use super::Millis;
 use super::assignment::{AssignedLease, CleaningRun};
 use super::facts::Facts;
 
-/// What is to be done, in the order given.
+/// An action that the state machine requests. Actions must be performed in the order returned.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Write and sync the facts before going on to the next action.
+    /// Write the facts and sync them to disk before performing the next action.
     Persist(Facts),
-    /// Call [`Input::TimerFired`](super::Input::TimerFired) at this time.
+    /// Send [`Input::TimerFired`](super::Input::TimerFired) at this time.
     SetTimer(Millis),
-    /// Wait for a slot for cleaning runs, then [`Input::SlotGranted`](super::Input::SlotGranted).
+    /// Wait for a free cleaning slot, then send [`Input::SlotGranted`](super::Input::SlotGranted).
     Queue {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// Give up the wait for a slot.
+    /// Stop waiting for a cleaning slot.
     Dequeue {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// Carry out the run, then [`Input::RunEnded`](super::Input::RunEnded).
+    /// Perform the cleaning run, then send [`Input::RunEnded`](super::Input::RunEnded).
     Start(CleaningRun),
-    /// Cancel the run; [`Input::RunEnded`](super::Input::RunEnded) still follows.
+    /// Cancel the cleaning run. [`Input::RunEnded`](super::Input::RunEnded) must still be sent when it has stopped.
     Cancel {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// Report the run under this session until it is answered, then [`Input::ReportAnswered`](super::Input::ReportAnswered).
+    /// Report the cleaning run until there is a response, then send
+    /// [`Input::ReportAnswered`](super::Input::ReportAnswered).
     Report {
-        /// The session under which the run was assigned.
+        /// The session in which the run was assigned.
         session: u64,
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
-        /// What was observed.
+        /// The receipt of the cleaning run.
         receipt: Arc<v1::CleaningReceipt>,
     },
-    /// Stop reporting the run.
+    /// Stop retrying the report of a cleaning run.
     DropReport {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// The holder of this lease may execute and attach; also repeated when the lease changes.
+    /// Allow the holder of this lease to run commands and attach to them. Repeated whenever the lease changes.
     OpenLease(AssignedLease),
-    /// The lease is over: no execution, input or signal under it any more.
+    /// Reject any further commands, input and signals under this lease, which has ended.
     CloseLease {
         /// The lease's epoch.
         epoch: u64,
     },
-    /// Answers [`Input::JobRequested`](super::Input::JobRequested) and
+    /// Respond to an [`Input::JobRequested`](super::Input::JobRequested) or
     /// [`Input::ExecutionRequested`](super::Input::ExecutionRequested).
     Job {
         /// The lease's epoch.
         epoch: u64,
-        /// The answer.
+        /// Whether the command may start.
         verdict: JobVerdict,
     },
 }
 
-/// Whether a job may be started.
+/// The state machine's decision on a request to start a job or a named execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobVerdict {
-    /// Start it: it is written down.
+    /// The job has been recorded and may start.
     Admitted,
-    /// The same was begun before, under this boot or an earlier one: look for it, never start it twice. Of executions with
-    /// ids: others were begun under this boot, and whether this one was is in the lease's folder.
+    /// The same job was already admitted, during this boot or an earlier one. The caller must look for it and never
+    /// start it twice.
+    ///
+    /// For a named execution, this means that some were admitted during this boot. The lease's directory shows whether
+    /// this one was.
     Begun,
-    /// Another job was begun under this lease, which has one without an id.
+    /// A different main job was already started under this lease, and a lease can have only one.
     Another,
-    /// The job under this lease is known to be gone.
+    /// The job under this lease is known to have been lost.
     Interrupted,
     /// A newer token has superseded the epoch.
     Stale {
-        /// The newest token seen.
+        /// The newest token seen for the worker.
         seen: u64,
     },
-    /// The lease is not known here yet, or what ran before it has not ended.
+    /// The agent has not seen the lease yet, or the previous cleaning run has not ended.
     NotYet,
 }

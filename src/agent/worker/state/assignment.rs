@@ -1,9 +1,7 @@
-//! What the watch shows of one worker, as its state machine gets it.
+//! A worker's assignment, converted from the watch's protobuf message for use by the state machine.
 //!
-//! Reading the wire is total: what this version does not understand, or what lacks a part that it must have, becomes
+//! The conversion never fails. A message that this version does not understand, or that lacks a required part, becomes
 //! [`AssignmentKind::Unknown`], which starts nothing and ends nothing.
-//!
-//! Never here: deciding what follows from it.
 
 use std::sync::Arc;
 
@@ -11,85 +9,86 @@ use remuda_wire::v1;
 
 use super::Millis;
 
-/// A cleaning run to carry out, as assigned.
+/// A cleaning run that the registry has assigned to a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CleaningRun {
     /// The run's token.
     pub run: u64,
-    /// The attempt.
+    /// The number of this cleaning attempt, starting at 1.
     pub attempt: u32,
-    /// Why the worker is being cleaned.
+    /// The reason why the worker is being cleaned.
     pub cause: String,
-    /// Not before this long after the assignment arrived.
+    /// The minimum delay between the arrival of the assignment and the start of the run.
     pub begin_after: Millis,
-    /// The plan.
+    /// The cleaning plan to run.
     pub plan: Arc<v1::CleaningPlan>,
-    /// Epoch of the lease that it follows; zero when there was none.
+    /// The epoch of the lease that this run cleans up after, or zero if there was none.
     pub epoch: u64,
-    /// Id of that lease's job.
+    /// The job ID of the lease that this run cleans up after.
     pub job_id: String,
-    /// How much of its progress the registry knows.
+    /// The phase of this run that the registry knows from heartbeats.
     pub reported: RunPhase,
 }
 
-/// How far a run is, as far as heartbeats have reported it.
+/// The progress of a cleaning run, as reported in heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RunPhase {
-    /// It knows nothing, or the phase is one that this agent does not know.
+    /// No phase has been reported, or the phase is unknown to this agent.
     Unreported,
-    /// It is queued.
+    /// The run is waiting for a cleaning slot.
     Queued,
-    /// It has started.
+    /// The run has started.
     Started,
 }
 
-/// A lease whose job may run here.
+/// A lease that the registry has granted on one of this agent's workers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AssignedLease {
     /// The lease's epoch.
     pub epoch: u64,
-    /// The job's id.
+    /// The ID of the lease's job.
     pub job_id: String,
-    /// SHA-256 of the lease's secret.
+    /// The SHA-256 hash of the lease's secret.
     pub secret_sha256: Vec<u8>,
-    /// Grace between TERM and KILL.
+    /// The grace period between SIGTERM and SIGKILL when the job is stopped.
     pub stop_grace: Millis,
-    /// Further folders that the job may write to.
+    /// The pool's extra directories, which the job may write to.
     pub folders: Vec<String>,
-    /// Whose caches the job gets; empty for none.
+    /// The key of the caches that the job receives, or empty if it gets none.
     pub cache: String,
-    /// The pool's fresh root, if it has one.
+    /// The pool's fresh root settings, if it uses fresh roots.
     pub root: Option<Box<v1::RootSettings>>,
-    /// The job is known to be gone.
+    /// Whether the job is known to have been lost.
     pub interrupted: bool,
 }
 
-/// What is asked of a worker.
+/// The work that the registry assigns to a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AssignmentKind {
-    /// To be cleaned.
+    /// Clean the worker.
     Clean(CleaningRun),
-    /// To let a job run.
+    /// Let the lease's holder run its job.
     Serve(AssignedLease),
-    /// Nothing: Ready, Available, Maintenance or Lost.
+    /// Do nothing. The worker is Ready, Available, in Maintenance or Lost.
     Idle,
-    /// Nothing any more.
+    /// The worker has been retired for the given reason.
     Retired(String),
-    /// Something this version does not understand.
+    /// An assignment that this version does not understand.
     Unknown,
 }
 
 /// One worker's assignment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assignment {
-    /// The highest token ever used for the worker.
+    /// The highest lease epoch or run token ever used for the worker.
     pub token: u64,
-    /// What is asked of it.
+    /// The work that is assigned.
     pub kind: AssignmentKind,
 }
 
 impl Assignment {
-    /// Reads an assignment from the wire. Total: what is not understood becomes [`AssignmentKind::Unknown`].
+    /// Converts an assignment from its protobuf form. Anything that is not understood becomes
+    /// [`AssignmentKind::Unknown`].
     pub fn from_wire(message: &v1::Assignment) -> Assignment {
         use v1::worker::State;
         let kind = match (State::try_from(message.state), &message.run, &message.lease) {
@@ -123,12 +122,13 @@ impl Assignment {
         Assignment { token: message.token, kind }
     }
 
-    /// The highest token at which this shows the worker to have been on offer or leased: only an accepted receipt leads there.
+    /// Returns the highest token at which the message shows the worker to have been available or leased. Those states
+    /// imply that an earlier receipt was accepted.
     pub fn passed(message: &v1::Assignment) -> Option<u64> {
         use v1::worker::State;
         match message.state() {
             State::Ready | State::Available | State::Busy => Some(message.token),
-            // A watch may leave out the states between two runs.
+            // A watch may skip the states between two runs, so use the lease that this run follows.
             _ => message.run.as_ref().map(|run| run.epoch),
         }
     }
@@ -144,7 +144,7 @@ impl RunPhase {
     }
 }
 
-/// Milliseconds of a protobuf duration, rounded up; a negative one is zero.
+/// Converts a protobuf duration to milliseconds, rounding up. A negative duration becomes zero.
 fn millis(duration: &prost_types::Duration) -> Millis {
     let seconds = u64::try_from(duration.seconds).unwrap_or(0);
     let rest = u64::try_from(duration.nanos).unwrap_or(0).div_ceil(1_000_000);

@@ -1,44 +1,43 @@
-//! What an agent must remember of a worker when its process dies.
-//!
-//! Never here: writing it down, see `worker::state_folder`.
+//! The per-worker state that must survive an agent crash. `worker::state_folder` stores it.
 
-/// What must outlive the agent's process, for one worker. Written by [`Action::Persist`](super::Action::Persist) before
-/// anything acts on it.
+/// The persistent state of one worker. [`Action::Persist`](super::Action::Persist) writes it before anything acts on
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Facts {
-    /// The highest token, epoch or run, that was seen for this worker.
+    /// The highest lease epoch or run token seen for this worker.
     pub seen: u64,
-    /// The highest run that ended with a receipt.
+    /// The token of the latest cleaning run that ended with a receipt.
     pub finished: u64,
-    /// The epoch of the lease held last; zero when a run has followed it.
+    /// The epoch of the most recent lease, or zero if a cleaning run has been assigned since.
     pub epoch: u64,
-    /// The job begun under `epoch`, if one was.
+    /// The main job that was started under `epoch`, if any.
     pub job: Option<JobFact>,
-    /// Where executions with ids were begun, if any were under `epoch`.
+    /// The record that named executions were started under `epoch`, if any were.
     #[serde(default)]
     pub executions: Option<ExecutionsFact>,
-    /// Why the worker was retired, when it may not be registered again.
+    /// The reason why the worker was retired, if it may never be registered again.
     pub retired: Option<String>,
 }
 
-/// A job that was begun: written down before its supervisor exists.
+/// The record of a lease's main job. It is written before the job's supervisor is started.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct JobFact {
     /// The lease's epoch.
     pub epoch: u64,
-    /// The boot under which it was begun.
+    /// The host's boot ID when the job was started.
     pub boot_id: String,
-    /// A digest of what was asked for, to tell the same request from another.
+    /// A digest of the start request, used to recognize retries of the same request.
     #[serde(rename = "asked")]
     pub digest: String,
 }
 
-/// That executions with ids were begun under a lease: written down before the first of them. What they are is in the lease's
-/// folder, which means nothing after the next boot.
+/// The record that named executions were started under a lease. It is written before the first one starts.
+///
+/// The executions themselves are listed in the lease's directory, which cannot be trusted after a reboot.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ExecutionsFact {
     /// The lease's epoch.
     pub epoch: u64,
-    /// The boot under which they were begun.
+    /// The host's boot ID when the executions were started.
     pub boot_id: String,
 }

@@ -1,6 +1,4 @@
-//! What can happen to a worker, as its state machine gets it.
-//!
-//! Never here: what follows from it.
+//! The events that drive a worker's state machine.
 
 use std::sync::Arc;
 
@@ -8,58 +6,59 @@ use remuda_wire::v1;
 
 use super::assignment::Assignment;
 
-/// What happened to a worker.
+/// An event for a worker's state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A session was opened in which this worker is served, or the agent's open was answered again.
+    /// A session that includes this worker was opened. This may be repeated for the same session.
     SessionOpened {
-        /// The session.
+        /// The session's ID.
         session: u64,
-        /// The revision of the entry that opened it.
+        /// The revision at which the session was opened.
         revision: u64,
     },
-    /// The watch of a session showed this worker's assignment.
+    /// A session's watch delivered an assignment for this worker.
     Assigned {
-        /// The session watched.
+        /// The session whose watch delivered the assignment.
         session: u64,
-        /// The last revision the stream has passed.
+        /// The latest revision that the watch has passed.
         revision: u64,
-        /// The assignment.
+        /// The worker's assignment.
         assignment: Assignment,
     },
-    /// The time asked for by [`Action::SetTimer`](super::Action::SetTimer) has come, or any other time.
+    /// A timer requested by [`Action::SetTimer`](super::Action::SetTimer) has fired. Spurious timer inputs are
+    /// harmless.
     TimerFired,
-    /// One of the slots for cleaning runs is free for this run.
+    /// A cleaning slot has been acquired for this run.
     SlotGranted {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
     },
-    /// Everything a run started has ended, its walkers, hooks and probes included.
+    /// A cleaning run has ended, including all its deletions, hooks and probes.
     RunEnded {
-        /// The run.
+        /// The token of the cleaning run.
         run: u64,
-        /// Its receipt; none when it was cancelled or failed to run.
+        /// The run's receipt, or `None` if it was cancelled or could not run.
         receipt: Option<Arc<v1::CleaningReceipt>>,
     },
-    /// A report was answered, accepted or refused, so that sending it again is of no use.
+    /// The registry has accepted or refused a report, so there is no point in resending it.
     ReportAnswered {
-        /// The run reported.
+        /// The token of the reported cleaning run.
         run: u64,
     },
-    /// The holder of a lease asks for its job to be started.
+    /// The holder of a lease wants to start its main job.
     JobRequested {
         /// The lease's epoch.
         epoch: u64,
-        /// This host's boot id.
+        /// The host's current boot ID.
         boot_id: String,
         /// A digest of the request.
         digest: String,
     },
-    /// The holder of a lease asks for a command with an id to be started.
+    /// The holder of a lease wants to start a named execution.
     ExecutionRequested {
         /// The lease's epoch.
         epoch: u64,
-        /// This host's boot id.
+        /// The host's current boot ID.
         boot_id: String,
     },
 }

@@ -1,13 +1,12 @@
-//! The state machine under messages that are late, doubled, out of order and of ended sessions, and under crashes of the
-//! agent.
+//! A randomized test of the state machine with late, duplicated, reordered and stale messages, and with agent crashes.
 //!
-//! A registry's log is made at random: tokens grow, and each revision shows the worker Cleaning, Busy or at rest. What
-//! the agent hears of it is drawn from all that was ever said. The judge knows only what was started and what was
-//! admitted, and none of the machine's rules.
+//! The test generates a random registry log in which tokens increase and each revision shows the worker as Cleaning,
+//! Busy or idle. The agent receives arbitrary entries from that log. The checker observes only the machine's actions
+//! and shares none of its logic.
 
 use super::*;
 
-/// xorshift64*: the same seed gives the same history everywhere.
+/// An xorshift64* generator, which gives the same sequence for a seed on every platform.
 struct Random(u64);
 
 impl Random {
@@ -20,7 +19,7 @@ impl Random {
     }
 }
 
-/// What has been seen to happen on the worker, over all of the agent's lives.
+/// Checks safety properties of the state machine's actions across agent restarts, and counts them.
 #[derive(Default)]
 struct Judge {
     running: Option<u64>,
@@ -77,7 +76,7 @@ impl Judge {
     }
 }
 
-/// The next entry of the registry's log: what it shows of the worker, under a token that never falls.
+/// Generates the next assignment in the registry's log. Its token never decreases.
 fn next(random: &mut Random, token: &mut u64) -> Assignment {
     let kind = match random.below(4) {
         0 => AssignmentKind::Idle,
@@ -125,7 +124,8 @@ fn live(seed: u64, judge: &mut Judge) {
                 log.push((session, next(&mut random, &mut token)));
                 continue;
             }
-            // Mostly the newest, else anything that was ever said: a lagging replica, a stream of an ended session.
+            // Usually deliver the newest entry, but sometimes an older one, as a lagging replica or an ended session's
+            // stream would.
             4..9 if !log.is_empty() => {
                 let at = if random.below(3) == 0 { random.below(log.len()) } else { log.len() - 1 };
                 let (of, assignment) = log[at].clone();
@@ -148,13 +148,13 @@ fn live(seed: u64, judge: &mut Judge) {
                 digest: String::new(),
             },
             _ if random.below(6) == 0 => {
-                // The process dies with all that it ran; what was synced is what the next one knows.
+                // The agent crashes along with its run. The next process knows only what was synced.
                 (judge.running, judge.crashes) = (None, judge.crashes + 1);
                 machine = WorkerStateMachine::new(disk.clone());
                 session += 1;
                 Input::SessionOpened { session, revision: log.len() as u64 }
             }
-            // A place is free for whatever is queued.
+            // Grant a slot to the queued run, if there is one.
             _ => match machine.progress() {
                 Some((run, RunPhase::Queued)) => Input::SlotGranted { run },
                 _ => Input::TimerFired,
@@ -171,7 +171,7 @@ fn no_history_cleans_a_busy_worker_or_runs_two_things_at_once() {
     for seed in 1..=2_000 {
         live(seed, &mut judge);
     }
-    // The histories reach what they are about.
+    // Make sure that the random histories cover all interesting cases.
     for (what, often) in [
         ("starts", judge.starts),
         ("admissions", judge.admissions),

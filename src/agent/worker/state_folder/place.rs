@@ -1,17 +1,17 @@
-//! Whether a state folder is still where its agent was: one that was copied has the same identity as the original.
+//! Detects whether the state directory has been copied or moved. A copy has the same agent identity as the original.
 //!
-//! A session names the machine that its agent runs on, and the registry gives no second machine the session of an agent that
-//! is still heard from. So a folder that is elsewhere names another machine: as long as the original serves, the copy is
-//! refused; one that was moved is taken on once the old place has been silent. The name is kept from then on.
+//! Each session names the machine that the agent runs on, and the registry refuses a session from a second machine
+//! while the first is still active. A state directory in a new location therefore reports a different machine name. A
+//! copy is refused for as long as the original is running, and a moved directory is accepted once its old session has
+//! timed out. The new name is kept from then on.
 //!
 //! ```text
-//!   place.json   a hash of the folder's place, and the machine's name in sessions
+//!   place.json   a hash of the directory's location, and the machine name used in sessions
 //! ```
 //!
-//! Invariants
-//! * A folder that stays where it is never changes its machine's name.
+//! # Invariants
 //!
-//! Never here: what a refused agent does.
+//! * The machine name never changes while the directory stays in the same location.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -22,13 +22,15 @@ use serde::{Deserialize, Serialize};
 use super::{FORMAT, FolderError, StateFolder, checked, io_error, read, replace};
 
 mod limits {
-    /// Seconds between the last write of a file and its last change of name or owner, where it was written in its place.
+    /// The maximum gap, in seconds, between a file's mtime and ctime for it to count as written in place and not
+    /// copied.
     pub(super) const IN_PLACE: i64 = 10;
-    /// Characters of the hash that distinguish it from others of the same machine.
+    /// The number of characters of the location hash that are appended to the machine ID.
     pub(super) const SHORT: usize = 12;
 }
 
-/// Differs between virtual machines that were made from one image. Only root can read it.
+/// The file with the hardware UUID, which differs between virtual machines cloned from one image. Only root can read
+/// it.
 const HARDWARE: &str = "/sys/class/dmi/id/product_uuid";
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +41,8 @@ struct Place {
 }
 
 impl StateFolder {
-    /// The name of this machine, `machine_id` or one of its own for a folder that came from elsewhere.
+    /// Returns the machine name to use in sessions. It is `machine_id`, with a suffix if the state directory was copied
+    /// or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
         let (place, path) = (self.place()?, self.place_path());
         let moved = || format!("{machine_id}+{}", &place[..limits::SHORT]);
@@ -49,12 +52,13 @@ impl StateFolder {
                 let same = known.place == place && known.machine.split('+').next() == Some(machine_id);
                 Ok(if same { known.machine } else { moved() })
             }
-            // Release 0.1.0 kept no such record. A copy has the old time of its last write, and was made later.
+            // Release 0.1.0 did not write this record. Detect a copy by its timestamps: it keeps the old mtime but has
+            // a newer ctime.
             None => Ok(if self.was_written_here()? { machine_id.to_owned() } else { moved() }),
         }
     }
 
-    /// Keeps the machine's name, under which the registry has given a session.
+    /// Saves the machine name under which the registry has opened a session.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
         let path = self.place_path();
         let now = Place { format: FORMAT, place: self.place()?, machine: machine.to_owned() };
@@ -65,7 +69,8 @@ impl StateFolder {
         self.path.join("place.json")
     }
 
-    /// What a copy has otherwise: the path and the inode on one machine, the hardware on another.
+    /// Returns a hash of the directory's location. A copy differs in its path and inode on the same machine, or in the
+    /// hardware on another.
     fn place(&self) -> Result<String, FolderError> {
         let path = fs::canonicalize(&self.path).map_err(|source| io_error(&self.path, source))?;
         let hardware = fs::read_to_string(HARDWARE);
