@@ -189,9 +189,9 @@ impl SessionManager {
                 tracing::error!(
                     folder = %self.workers.context().folder.path().display(),
                     ?pause,
-                    "another agent is running with this agent's identity: if this state folder was moved here, this agent \
+                    "another agent is running with this agent's identity: if this state directory was moved here, this agent \
                      takes over some seconds after the other has stopped; if it is a copy, stop this agent, empty the \
-                     folder and start it again"
+                     directory and start it again"
                 );
                 tokio::time::sleep(pause).await;
                 continue;
@@ -229,7 +229,7 @@ impl SessionManager {
         let (folder, machine) = (Arc::clone(&self.workers.context().folder), machine.to_owned());
         let saved = tokio::task::spawn_blocking(move || folder.save_machine(&machine)).await;
         if let Ok(Err(error)) = saved {
-            tracing::warn!(%error, "cannot save where the state folder is");
+            tracing::warn!(%error, "cannot save the location of the state directory");
         }
     }
 

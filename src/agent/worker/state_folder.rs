@@ -59,7 +59,7 @@ const FORMAT: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another agent process has locked the directory.
-    #[error("state folder {} is in use by another agent process{}", path.display(), holder(*pid))]
+    #[error("state directory {} is in use by another agent process{}", path.display(), holder(*pid))]
     InUse {
         /// The path of the state directory.
         path: PathBuf,
@@ -67,7 +67,7 @@ pub enum FolderError {
         pid: Option<u32>,
     },
     /// A file is corrupt or was written by an incompatible version.
-    #[error("{} is damaged or of another version: {reason}", path.display())]
+    #[error("{} is damaged or was written by another version: {reason}", path.display())]
     Damaged {
         /// The path of the file.
         path: PathBuf,

@@ -127,7 +127,7 @@ impl WorkerTask {
                 asked
             }
         };
-        let now = u64::try_from(self.began.elapsed().as_millis()).expect("an agent does not live that long");
+        let now = u64::try_from(self.began.elapsed().as_millis()).expect("the agent's uptime in milliseconds fits in a u64");
         self.wake = self.wake.filter(|at| *at > now);
         for action in self.machine.step(now, input) {
             if !self.act(action).await {
@@ -215,7 +215,7 @@ impl WorkerTask {
             tracing::error!(
                 worker = self.name,
                 %error,
-                "cannot write the worker's record: nothing happens to the worker until that works"
+                "cannot write the worker's record: the worker is stalled until the write succeeds"
             );
             tokio::select! {
                 () = tokio::time::sleep(PERSIST_PAUSE) => {}

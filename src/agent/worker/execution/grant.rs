@@ -90,7 +90,7 @@ async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
 /// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
 /// zero if the worker has no lease.
 pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
-    let words = format!("the lease with epoch {} is not the worker's present one", proof.epoch);
+    let words = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let (presented, current) = (proof.epoch.to_string(), newer.to_string());
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
     refused(Code::FailedPrecondition, "STALE_LEASE", &words, &facts)

@@ -138,8 +138,8 @@ fn command_out(command: CommandRecord) -> JobCommand {
 
 fn not_kept(keeps_any: bool) -> Status {
     let words = match keeps_any {
-        true => "the job ran no such command, or its output has made way for that of later jobs",
-        false => "this host keeps no output of ended jobs: it is set so, or its jobs could read each other's",
+        true => "the job ran no such command, or its output was deleted to make room for later jobs",
+        false => "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each other's output",
     };
     refused(Code::NotFound, "OUTPUT_NOT_KEPT", words, &[])
 }

@@ -31,7 +31,7 @@ pub(super) fn invalid(wrong: &[(&str, String)]) -> Status {
 
 /// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.
 pub(super) fn failed(error: &io::Error) -> Status {
-    tracing::error!(%error, "a call about a job failed on this host");
+    tracing::error!(%error, "an execution request failed because of an error on this host");
     let unknown = HashMap::from([("outcome".into(), "unknown".into())]);
     let details = ErrorDetails::with_error_info("INTERNAL", DOMAIN, unknown);
     Status::with_error_details(Code::Internal, format!("the agent's host reported an error: {error}"), details)
@@ -40,5 +40,5 @@ pub(super) fn failed(error: &io::Error) -> Status {
 /// Returns the error for a call that arrives while the agent is stopping. The job keeps running, and the next agent
 /// process serves it.
 pub(super) fn stopping() -> Status {
-    refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs go on, so try again", &[])
+    refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs keep running, so try again", &[])
 }

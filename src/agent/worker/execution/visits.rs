@@ -67,7 +67,7 @@ pub struct Visit {
 impl Visit {
     /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
     pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
-        let words = if self.enters { "a visitor has only commands with an id" } else { "this visit is only to read" };
+        let words = if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
         let id =
             id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", words, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);

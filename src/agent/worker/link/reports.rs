@@ -65,7 +65,7 @@ impl Calls for ReportCalls {
             let answer = match answer {
                 Some(Answer::ReportCleaning(answer)) => Ok(answer),
                 Some(Answer::Failure(failure)) => Err(status_of(failure)),
-                None => Err(Status::internal("an answer of a kind that this version does not know")),
+                None => Err(Status::internal("the replica sent a kind of response that this version does not support")),
             };
             (tag, answer)
         };
