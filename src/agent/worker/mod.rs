@@ -115,7 +115,7 @@ enum Message {
     /// A request to start a command, with a channel for the verdict.
     Admit {
         asked: Input,
-        answer: oneshot::Sender<JobVerdict>,
+        reply: oneshot::Sender<JobVerdict>,
     },
 }
 

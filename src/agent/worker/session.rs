@@ -326,13 +326,13 @@ impl SessionManager {
         context.distance.begin();
         loop {
             let (mut sent, mut retired) = (Instant::now(), Vec::new());
-            let beat = context.link.call(|attempt| {
+            let call = context.link.call(|attempt| {
                 sent = Instant::now();
                 let heartbeat = self.heartbeat(opened, lag);
                 retired.clone_from(&heartbeat.retired);
                 heartbeat.send(attempt.channel, attempt.timeout)
             });
-            match beat.await {
+            match call.await {
                 Ok(Answered { answer, .. }) => {
                     context.distance.answered(&answer, sent);
                     context.metrics.heartbeat_answered();

@@ -122,8 +122,8 @@ impl WorkerTask {
                 self.slot = Some(slot);
                 Input::SlotGranted { run }
             }
-            Message::Admit { asked, answer } => {
-                self.job_answer = Some(answer);
+            Message::Admit { request, reply } => {
+                self.job_answer = Some(reply);
                 asked
             }
         };

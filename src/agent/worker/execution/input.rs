@@ -22,7 +22,7 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The result of offering a chunk of input to a job.
 #[derive(Debug)]
 pub(super) struct OfferedInput {
-    pub(super) answer: WriteInputResponse,
+    pub(super) response: WriteInputResponse,
     /// Whether the call should wait and retry, because nothing was accepted but the job may still read.
     pub(super) waits: bool,
 }

@@ -44,7 +44,7 @@ impl StateFolder {
     /// Returns the machine name to use in sessions. It is `machine_id`, with a suffix if the state directory was copied
     /// or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
-        let (place, path) = (self.place()?, self.place_path());
+        let (place, path) = (self.location_hash()?, self.place_path());
         let moved = || format!("{machine_id}+{}", &place[..limits::SHORT]);
         match read::<Place>(&path)? {
             Some(known) => {
@@ -61,7 +61,7 @@ impl StateFolder {
     /// Saves the machine name under which the registry has opened a session.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
         let path = self.place_path();
-        let now = Place { format: FORMAT, place: self.place()?, machine: machine.to_owned() };
+        let now = Place { format: FORMAT, place: self.location_hash()?, machine: machine.to_owned() };
         if read::<Place>(&path)?.as_ref() == Some(&now) { Ok(()) } else { replace(&path, &now) }
     }
 
@@ -71,7 +71,7 @@ impl StateFolder {
 
     /// Returns a hash of the directory's location. A copy differs in its path and inode on the same machine, or in the
     /// hardware on another.
-    fn place(&self) -> Result<String, FolderError> {
+    fn location_hash(&self) -> Result<String, FolderError> {
         let path = fs::canonicalize(&self.path).map_err(|source| io_error(&self.path, source))?;
         let hardware = fs::read_to_string(HARDWARE);
         let hardware = hardware.unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
