@@ -362,8 +362,8 @@ impl ExecutionService for Executions {
             let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer(&lease, &offered)).await?;
-            let OfferedInput { answer, waits } = offered.ok_or_else(|| not_found(proof))?;
-            if !waits || Instant::now() >= deadline {
+            let OfferedInput { answer, should_wait } = offered.ok_or_else(|| not_found(proof))?;
+            if !should_wait || Instant::now() >= deadline {
                 return Ok(Response::new(answer));
             }
             tokio::select! {

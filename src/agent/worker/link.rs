@@ -24,9 +24,9 @@ mod limits {
 
     /// How long to wait for a response before trying another replica. This is half of the time after which an agent can
     /// count as silent, minus the time for a second attempt.
-    pub(super) const ATTEMPT: Duration = Duration::from_millis(1_500);
+    pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
     /// The interval at which a call that keeps failing is logged.
-    pub(super) const UNANSWERED: Duration = Duration::from_secs(5);
+    pub(super) const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
 }
 
 /// The backoff after a failed session, watch or call. It is capped at about the duration of an election, so that agents
@@ -39,7 +39,7 @@ pub const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from
 #[derive(Debug)]
 pub struct Link {
     client: Client,
-    reports: reports::Streams,
+    reports: reports::ReportStreams,
 }
 
 impl Link {
@@ -54,7 +54,7 @@ impl Link {
 
     /// Creates a link that uses this client, which should be a sticky one.
     pub fn over(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, reports: reports::Streams::default() })
+        Arc::new(Self { client, reports: reports::ReportStreams::default() })
     }
 
     /// Retries a call until it succeeds or the registry refuses it, with no time limit.
@@ -68,10 +68,10 @@ impl Link {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (patience, mut backoff, mut logged) = (Patience::once(limits::ATTEMPT), BACKOFF, Instant::now());
+        let (retry_policy, mut backoff, mut last_logged) = (Patience::once(limits::ATTEMPT_TIMEOUT), BACKOFF, Instant::now());
         let mut replica = String::new();
         loop {
-            let answered = self.client.call(&patience, |attempt| {
+            let answered = self.client.call(&retry_policy, |attempt| {
                 replica.clone_from(&attempt.url);
                 send(attempt)
             });
@@ -81,9 +81,9 @@ impl Link {
             };
             // An error such as INTERNAL may affect only this replica, so switch to another.
             self.failed(&replica);
-            if logged.elapsed() > limits::UNANSWERED {
+            if last_logged.elapsed() > limits::FAILURE_LOG_INTERVAL {
                 tracing::warn!(replica, %error, "a call to the cluster failed: trying again");
-                logged = Instant::now();
+                last_logged = Instant::now();
             }
             tokio::time::sleep(backoff.pause()).await;
         }
@@ -105,7 +105,7 @@ impl Link {
     ///
     /// Returns the registry's refusal, or an error if the replica did not respond.
     pub async fn ask_once<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
-        Ok(self.client.ask_with(Patience::once(limits::ATTEMPT), request).await?.answer)
+        Ok(self.client.ask_with(Patience::once(limits::ATTEMPT_TIMEOUT), request).await?.answer)
     }
 
     /// Opens a stream of assignments. The stream has no deadline.
@@ -133,7 +133,7 @@ impl Link {
 
 /// Returns `true` if the error is a final decision by the registry, so that retrying the call would not help.
 pub fn is_refusal(error: &Error) -> bool {
-    let decided = matches!(
+    let is_final = matches!(
         error.code(),
         Code::InvalidArgument
             | Code::NotFound
@@ -144,7 +144,7 @@ pub fn is_refusal(error: &Error) -> bool {
             | Code::OutOfRange
             | Code::Unimplemented
     );
-    decided && error.said_by_cluster()
+    is_final && error.said_by_cluster()
 }
 
 /// Returns the error for a stream that ended without a status from the registry.

@@ -153,7 +153,7 @@ impl Workers {
 
     /// Returns the progress of the cleaning runs that the next heartbeat must report.
     pub fn progress(&self) -> Vec<v1::RunProgress> {
-        let of = |handle: &WorkerHandle| {
+        let progress_of = |handle: &WorkerHandle| {
             let (run, phase) = handle.status.borrow().progress?;
             let phase = match phase {
                 RunPhase::Unreported => return None,
@@ -162,12 +162,12 @@ impl Workers {
             };
             Some(v1::RunProgress { worker: handle.name.clone(), run, phase: phase.into() })
         };
-        self.handles().filter_map(of).collect()
+        self.handles().filter_map(progress_of).collect()
     }
 
     /// Returns the names of the permanently retired workers, which every heartbeat acknowledges.
     pub fn retired(&self) -> Vec<String> {
-        self.handles().filter(|m| m.status.borrow().facts.retired.is_some()).map(|m| m.name.clone()).collect()
+        self.handles().filter(|handle| handle.status.borrow().facts.retired.is_some()).map(|handle| handle.name.clone()).collect()
     }
 
     /// Returns `true` if any worker is being cleaned.
@@ -214,8 +214,8 @@ impl WorkerHandle {
     }
 
     async fn admit(&self, asked: Input) -> JobVerdict {
-        let (answer, verdict) = oneshot::channel();
-        let _ = self.inputs.send(Message::Admit { asked, answer });
+        let (reply, verdict) = oneshot::channel();
+        let _ = self.inputs.send(Message::Admit { asked, reply });
         verdict.await.unwrap_or(JobVerdict::NotYet)
     }
 }

@@ -50,15 +50,15 @@ mod limits {
     use std::time::Duration;
 
     /// How long a watch may be silent before it is dropped. Replicas send a progress message every second.
-    pub(super) const WATCH_SILENT: Duration = Duration::from_secs(2);
+    pub(super) const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
     /// How often a watch is checked for silence and lag. This is almost the only thing that wakes an idle agent.
-    pub(super) const WATCH_CHECK: Duration = Duration::from_millis(500);
+    pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
-    pub(super) const LASTING: Duration = Duration::from_secs(10);
+    pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
     /// The minimum heartbeat interval, regardless of what the registry requests.
-    pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
+    pub(super) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
     /// The maximum heartbeat interval. With a longer one, the agent would count as silent under any configuration.
-    pub(super) const INTERVAL_MAX: Duration = Duration::from_secs(10);
+    pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 }
 
 /// The information about its host that the agent sends when it opens a session.
@@ -97,7 +97,7 @@ pub struct SessionManager {
 /// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
 ///
 /// A cluster that does not require accounts reports a key mismatch to an agent that was removed.
-fn is_stranger(refusal: &Error) -> bool {
+fn must_join(refusal: &Error) -> bool {
     [AGENT_NOT_ENROLLED, TOKEN_EXPIRED, AGENT_KEY_MISMATCH].iter().any(|reason| refusal.is(reason.name))
 }
 
@@ -116,7 +116,7 @@ enum SessionEnd {
     /// The registry ended the session.
     Ended,
     /// The agent wants a new session, to retry registering the workers that were refused.
-    TryRefused,
+    RetryRefusedWorkers,
     /// The agent is stopping.
     Stopped,
 }
@@ -124,7 +124,7 @@ enum SessionEnd {
 impl SessionManager {
     /// Keeps a session open until `stop` is cancelled. Fails only if the state directory cannot be used.
     pub async fn keep(&self, stop: &CancellationToken) -> Result<(), FolderError> {
-        let (mut refusals, mut endings) = (link::REFUSED, link::BACKOFF);
+        let (mut refusal_backoff, mut reopen_backoff) = (link::REFUSED, link::BACKOFF);
         loop {
             let opened = tokio::select! {
                 opened = self.open() => opened?,
@@ -132,11 +132,11 @@ impl SessionManager {
             };
             let began = Instant::now();
             if opened.refused == 0 {
-                refusals.reset();
+                refusal_backoff.reset();
             }
             self.live.send_replace(true);
             let end = tokio::select! {
-                end = self.keep_open(&opened, &mut refusals) => end,
+                end = self.keep_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
             };
             self.live.send_replace(false);
@@ -145,18 +145,18 @@ impl SessionManager {
                     session = opened.session,
                     "the cluster has ended this agent's session: opening a new one"
                 ),
-                SessionEnd::TryRefused => tracing::info!(
+                SessionEnd::RetryRefusedWorkers => tracing::info!(
                     session = opened.session,
                     "opening a new session to register the refused workers again"
                 ),
                 SessionEnd::Stopped => return Ok(()),
             }
-            if began.elapsed() > limits::LASTING {
-                endings.reset();
+            if began.elapsed() > limits::STABLE_SESSION_DURATION {
+                reopen_backoff.reset();
             }
             // Back off, so that sessions that end immediately do not flood the Raft log.
             tokio::select! {
-                () = tokio::time::sleep(endings.pause()) => {}
+                () = tokio::time::sleep(reopen_backoff.pause()) => {}
                 () = stop.cancelled() => return Ok(()),
             }
         }
@@ -164,27 +164,27 @@ impl SessionManager {
 
     /// Opens a session, retrying until it succeeds.
     async fn open(&self) -> Result<OpenSession, FolderError> {
-        let mut refusals = link::REFUSED;
+        let mut refusal_backoff = link::REFUSED;
         let (mut floor, mut joined) = (0, false);
         loop {
-            let message = self.introduce(self.count_up(floor).await?);
+            let message = self.open_request(self.advance_incarnation(floor).await?);
             failpoint::hit("agent.session.after_incarnation");
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
-                Ok(answer) => {
+                Ok(response) => {
                     failpoint::hit("agent.session.after_open");
                     self.save_machine(&message.machine_id).await;
-                    return Ok(self.opened(&message, &answer));
+                    return Ok(self.opened(&message, &response));
                 }
                 Err(refusal) => refusal,
             };
-            if !joined && is_stranger(&refusal) {
+            if !joined && must_join(&refusal) {
                 joined = self.join().await;
                 if joined {
                     continue;
                 }
             }
-            let pause = refusals.pause();
+            let pause = refusal_backoff.pause();
             if refusal.is(AGENT_DUPLICATED.name) {
                 tracing::error!(
                     folder = %self.workers.context().folder.path().display(),
@@ -233,13 +233,13 @@ impl SessionManager {
         }
     }
 
-    async fn count_up(&self, floor: u64) -> Result<u64, FolderError> {
+    async fn advance_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
         let folder = Arc::clone(&self.workers.context().folder);
         let counted = tokio::task::spawn_blocking(move || folder.next_incarnation(floor)).await;
         counted.expect("writing a number does not panic")
     }
 
-    fn introduce(&self, incarnation: u64) -> v1::OpenSessionRequest {
+    fn open_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
         let host = self.host.clone();
         v1::OpenSessionRequest {
             agent_id: self.identity.id.clone(),
@@ -256,11 +256,11 @@ impl SessionManager {
     }
 
     /// Tells each worker about the new session, and logs the workers whose registration was refused.
-    fn opened(&self, request: &v1::OpenSessionRequest, answer: &v1::OpenSessionResponse) -> OpenSession {
-        let (revision, term) = stood_at(answer.header.as_ref());
-        let session = answer.session;
+    fn opened(&self, request: &v1::OpenSessionRequest, response: &v1::OpenSessionResponse) -> OpenSession {
+        let (revision, term) = stood_at(response.header.as_ref());
+        let session = response.session;
         let mut refused = 0;
-        for result in &answer.workers {
+        for result in &response.workers {
             let (worker, reason, detail) = (&result.name, &result.refused, &result.detail);
             // The worker was permanently retired while the agent was away. The watch delivers the reason, and retrying
             // would not help.
@@ -286,12 +286,12 @@ impl SessionManager {
             refused,
             "session opened"
         );
-        let interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(limits::INTERVAL_MAX);
+        let interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(limits::MAX_HEARTBEAT_INTERVAL);
         OpenSession { session, revision, interval, refused }
     }
 
     /// Runs a session's watch and heartbeats until the session ends.
-    async fn keep_open(&self, opened: &OpenSession, refusals: &mut Backoff) -> SessionEnd {
+    async fn keep_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
         let lag = Mutex::new(WatchLag::new(opened.revision));
         let mut ended = self.workers.context().ended_session.subscribe();
         let ended_elsewhere = async {
@@ -304,15 +304,15 @@ impl SessionManager {
             if opened.refused == 0 {
                 return std::future::pending().await;
             }
-            tokio::time::sleep(refusals.pause()).await;
+            tokio::time::sleep(refusal_backoff.pause()).await;
             // Wait until no worker is being cleaned, because a new session would restart their runs.
             while self.workers.cleaning() {
-                tokio::time::sleep(limits::WATCH_CHECK).await;
+                tokio::time::sleep(limits::WATCH_CHECK_INTERVAL).await;
             }
-            SessionEnd::TryRefused
+            SessionEnd::RetryRefusedWorkers
         };
         tokio::select! {
-            end = self.beat(opened, &lag) => end,
+            end = self.send_heartbeats(opened, &lag) => end,
             end = self.watch(opened, &lag) => end,
             end = ended_elsewhere => end,
             end = retry => end,
@@ -320,7 +320,7 @@ impl SessionManager {
     }
 
     /// Sends heartbeats until the session has ended.
-    async fn beat(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
+    async fn send_heartbeats(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
         let context = self.workers.context();
         let mut interval = opened.interval;
         context.distance.begin();
@@ -333,17 +333,17 @@ impl SessionManager {
                 heartbeat.send(attempt.channel, attempt.timeout)
             });
             match call.await {
-                Ok(Answered { answer, .. }) => {
-                    context.distance.answered(&answer, sent);
+                Ok(Answered { answer: response, .. }) => {
+                    context.distance.answered(&response, sent);
                     context.metrics.heartbeat_answered();
                     self.farewell.answered(retired);
-                    lag.lock().leader_at(stood_at(answer.header.as_ref()).0, Instant::now());
-                    interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(interval);
+                    lag.lock().leader_at(stood_at(response.header.as_ref()).0, Instant::now());
+                    interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
-                Err(refusal) if refusal.is(SESSION_ENDED.name) || is_stranger(&refusal) => return SessionEnd::Ended,
+                Err(refusal) if refusal.is(SESSION_ENDED.name) || must_join(&refusal) => return SessionEnd::Ended,
                 Err(refusal) => tracing::warn!(%refusal, "the cluster refuses a heartbeat"),
             }
-            self.farewell.next_heartbeat(interval.clamp(limits::INTERVAL_MIN, limits::INTERVAL_MAX)).await;
+            self.farewell.next_heartbeat(interval.clamp(limits::MIN_HEARTBEAT_INTERVAL, limits::MAX_HEARTBEAT_INTERVAL)).await;
         }
     }
 
@@ -394,24 +394,24 @@ impl SessionManager {
         lag: &Mutex<WatchLag>,
     ) -> Error {
         // Give this replica as much time to catch up as the previous one had.
-        lag.lock().goes_on(Instant::now());
-        let mut heard = Instant::now();
-        let mut check = tokio::time::interval(limits::WATCH_CHECK);
+        lag.lock().restart_timer(Instant::now());
+        let mut last_message_at = Instant::now();
+        let mut check = tokio::time::interval(limits::WATCH_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 message = stream.message() => match message {
                     Ok(Some(message)) => {
-                        heard = Instant::now();
-                        self.take(opened, lag, &message);
+                        last_message_at = Instant::now();
+                        self.dispatch_assignments(opened, lag, &message);
                     }
                     Ok(None) => return link::broken("the replica closed the stream"),
                     Err(status) => return Error::from_status(&status),
                 },
                 _ = check.tick() => {
-                    if heard.elapsed() > limits::WATCH_SILENT {
+                    if last_message_at.elapsed() > limits::WATCH_SILENCE_TIMEOUT {
                         return link::broken("the stream is silent");
                     }
-                    if lag.lock().behind(Instant::now()) {
+                    if lag.lock().is_lagging(Instant::now()) {
                         return link::broken("the stream is behind the leader");
                     }
                 }
@@ -419,7 +419,7 @@ impl SessionManager {
         }
     }
 
-    fn take(&self, opened: &OpenSession, lag: &Mutex<WatchLag>, message: &v1::WatchAssignmentsResponse) {
+    fn dispatch_assignments(&self, opened: &OpenSession, lag: &Mutex<WatchLag>, message: &v1::WatchAssignmentsResponse) {
         failpoint::hit("agent.session.before_take");
         let (revision, term) = stood_at(message.header.as_ref());
         for message in &message.assignments {
@@ -440,7 +440,7 @@ impl SessionManager {
         let mut lag = lag.lock();
         lag.watch_passed(revision, term);
         if message.more {
-            lag.goes_on(Instant::now());
+            lag.restart_timer(Instant::now());
         }
         drop(lag);
         self.workers.context().watched_revision.send_if_modified(|passed| {

@@ -30,7 +30,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         baseline::before_a_job(lease.roots(), &folders)?;
         links::note(lease.roots(), &job.folders, &folders)?;
     }
-    if let Err(error) = bring_caches(lease, job, first) {
+    if let Err(error) = restore_caches(lease, job, first) {
         tracing::warn!(worker = lease.roots().worker(), %error, "cannot restore some of the job's caches; starting it without them");
     }
     let root = job.root.clone().filter(|_| first);
@@ -38,7 +38,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     supervisor::start(lease, job, folders, root).await
 }
 
-fn bring_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {
+fn restore_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
     if first && !job.cache.is_empty() && caches::are_possible(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());

@@ -51,7 +51,7 @@ pub type Millis = u64;
 pub const RETRY_WITHOUT_RECEIPT_MS: Millis = 1_000;
 
 /// The cause of a cleaning run that only checks an idle worker.
-const IDLE_CHECK: &str = "IDLE_CHECK";
+const IDLE_CHECK_CAUSE: &str = "IDLE_CHECK";
 
 /// The progress of the worker's cleaning run.
 #[derive(Clone, Debug, PartialEq)]
@@ -79,14 +79,14 @@ pub struct WorkerStateMachine {
     session: Option<(u64, u64)>,
     desired: DesiredState,
     run_state: RunState,
-    open: Option<AssignedLease>,
+    open_lease: Option<AssignedLease>,
 }
 
 impl WorkerStateMachine {
     /// Creates the state machine of a newly started agent, which knows only the persisted facts and has nothing in
     /// progress.
     pub fn new(facts: Facts) -> WorkerStateMachine {
-        WorkerStateMachine { facts, session: None, desired: DesiredState::Idle, run_state: RunState::Idle, open: None }
+        WorkerStateMachine { facts, session: None, desired: DesiredState::Idle, run_state: RunState::Idle, open_lease: None }
     }
 
     /// Returns the worker's persistent state, as it should be on disk.
@@ -115,7 +115,7 @@ impl WorkerStateMachine {
     /// quickly.
     pub fn is_idle_check(&self, run: u64) -> bool {
         match &self.desired {
-            DesiredState::Run { cleaning_run, .. } => cleaning_run.run == run && cleaning_run.cause == IDLE_CHECK,
+            DesiredState::Run { cleaning_run, .. } => cleaning_run.run == run && cleaning_run.cause == IDLE_CHECK_CAUSE,
             DesiredState::Idle | DesiredState::Lease(_) => false,
         }
     }
@@ -206,21 +206,21 @@ impl WorkerStateMachine {
             return;
         }
         // Once a lease is interrupted it stays interrupted, even if a lagging replica says otherwise.
-        let before = match &self.desired {
+        let was_interrupted = match &self.desired {
             DesiredState::Lease(known) => known.epoch == lease.epoch && known.interrupted,
             DesiredState::Idle | DesiredState::Run { .. } => false,
         };
-        self.desired = DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || before, ..lease });
+        self.desired = DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || was_interrupted, ..lease });
     }
 
     /// Handles an idle assignment, which ends any run or lease whose token is at most `token`.
     fn idle(&mut self, token: u64) {
-        let over = match &self.desired {
+        let is_superseded = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => cleaning_run.run <= token,
             DesiredState::Lease(lease) => lease.epoch <= token,
             DesiredState::Idle => false,
         };
-        if over {
+        if is_superseded {
             self.desired = DesiredState::Idle;
         }
     }
@@ -237,18 +237,18 @@ impl WorkerStateMachine {
         }
     }
 
-    fn run_ended(&mut self, now: Millis, run: u64, receipt: Option<Arc<v1::CleaningReceipt>>, out: &mut Vec<Action>) {
+    fn run_ended(&mut self, now: Millis, run: u64, receipt: Option<Arc<v1::CleaningReceipt>>, actions: &mut Vec<Action>) {
         match self.run_state {
             RunState::Cancelling { run: current } if current == run => self.run_state = RunState::Idle,
             RunState::Running { run: current } if current == run => {
                 let (Some(receipt), DesiredState::Run { session, .. }) = (receipt, &self.desired) else {
                     self.run_state = RunState::Delayed { run, until: now + RETRY_WITHOUT_RECEIPT_MS };
-                    out.push(Action::SetTimer(now + RETRY_WITHOUT_RECEIPT_MS));
+                    actions.push(Action::SetTimer(now + RETRY_WITHOUT_RECEIPT_MS));
                     return;
                 };
                 self.run_state = RunState::Reporting { run };
                 self.facts.finished = run;
-                out.push(Action::Report { session: *session, run, receipt });
+                actions.push(Action::Report { session: *session, run, receipt });
             }
             _ => {}
         }
@@ -277,18 +277,18 @@ impl WorkerStateMachine {
         actions.push(Action::Job { epoch, verdict });
     }
 
-    fn execution_requested(&mut self, asked: ExecutionsFact, actions: &mut Vec<Action>) {
-        let epoch = asked.epoch;
+    fn execution_requested(&mut self, requested: ExecutionsFact, actions: &mut Vec<Action>) {
+        let epoch = requested.epoch;
         let begun = self.facts.executions.as_ref().filter(|known| known.epoch == epoch);
         let verdict = match begun {
-            Some(known) if known.boot_id == asked.boot_id => JobVerdict::Begun,
+            Some(known) if known.boot_id == requested.boot_id => JobVerdict::Begun,
             // The host has rebooted, so the records of the earlier executions may have been lost.
             Some(_) => JobVerdict::Interrupted,
             None => JobVerdict::Admitted,
         };
         let verdict = self.verdict_for(epoch, verdict);
         if verdict == JobVerdict::Admitted {
-            self.facts.executions = Some(asked);
+            self.facts.executions = Some(requested);
             actions.push(Action::Persist(self.facts.clone()));
         }
         actions.push(Action::Job { epoch, verdict });
@@ -296,12 +296,12 @@ impl WorkerStateMachine {
 
     /// Returns the verdict for starting a command under this lease, which is `if_open` if the lease is open and not
     /// interrupted.
-    fn verdict_for(&self, epoch: u64, open: JobVerdict) -> JobVerdict {
-        match self.open.as_ref().filter(|lease| lease.epoch == epoch && self.holds(epoch)) {
+    fn verdict_for(&self, epoch: u64, if_open: JobVerdict) -> JobVerdict {
+        match self.open_lease.as_ref().filter(|lease| lease.epoch == epoch && self.is_assigned_lease(epoch)) {
             Some(lease) if lease.interrupted => JobVerdict::Interrupted,
             Some(_) => {
                 assert_eq!(self.run_state, RunState::Idle, "a lease is open only while no run is under way");
-                open
+                if_open
             }
             None if epoch < self.facts.seen => JobVerdict::Stale { seen: self.facts.seen },
             None => JobVerdict::NotYet,
@@ -309,7 +309,7 @@ impl WorkerStateMachine {
     }
 
     /// Returns `true` if the newest assignment is the lease with this epoch.
-    fn holds(&self, epoch: u64) -> bool {
+    fn is_assigned_lease(&self, epoch: u64) -> bool {
         matches!(&self.desired, DesiredState::Lease(lease) if lease.epoch == epoch)
     }
 
@@ -337,7 +337,7 @@ impl WorkerStateMachine {
             _ => {}
         }
         match self.run_state {
-            RunState::Idle => self.begin(now, actions),
+            RunState::Idle => self.start_desired(now, actions),
             RunState::Delayed { run, until } if now >= until => {
                 actions.push(Action::Queue { run });
                 self.run_state = RunState::Queued { run };
@@ -347,16 +347,16 @@ impl WorkerStateMachine {
     }
 
     fn close_superseded(&mut self, actions: &mut Vec<Action>) {
-        if let Some(epoch) = self.open.as_ref().map(|lease| lease.epoch)
-            && !self.holds(epoch)
+        if let Some(epoch) = self.open_lease.as_ref().map(|lease| lease.epoch)
+            && !self.is_assigned_lease(epoch)
         {
             actions.push(Action::CloseLease { epoch });
-            self.open = None;
+            self.open_lease = None;
         }
     }
 
     /// Starts the desired run or opens the desired lease. Called only when no run is in progress.
-    fn begin(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    fn start_desired(&mut self, now: Millis, actions: &mut Vec<Action>) {
         match &self.desired {
             DesiredState::Idle => {}
             DesiredState::Run { cleaning_run, arrived, .. } => {
@@ -370,8 +370,8 @@ impl WorkerStateMachine {
                 }
             }
             DesiredState::Lease(lease) => {
-                if self.open.as_ref() != Some(lease) {
-                    self.open = Some(lease.clone());
+                if self.open_lease.as_ref() != Some(lease) {
+                    self.open_lease = Some(lease.clone());
                     actions.push(Action::OpenLease(lease.clone()));
                 }
             }

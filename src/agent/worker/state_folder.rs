@@ -46,20 +46,20 @@ mod limits {
 
     /// How long to wait for the lock. It may still be held by an exiting agent, or by a child of it that has not yet
     /// called exec.
-    pub(super) const LETTING_GO: Duration = Duration::from_secs(1);
+    pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
     /// The size to which files are padded, in bytes. It is one block on common file systems, and larger than any of the
     /// contents.
-    pub(super) const SPACE: usize = 4096;
+    pub(super) const MIN_FILE_BYTES: usize = 4096;
 }
 
 /// The version of the file format.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// An error from using the state directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another agent process has locked the directory.
-    #[error("state directory {} is in use by another agent process{}", path.display(), holder(*pid))]
+    #[error("state directory {} is in use by another agent process{}", path.display(), describe_holder(*pid))]
     InUse {
         /// The path of the state directory.
         path: PathBuf,
@@ -96,7 +96,7 @@ impl FolderError {
     }
 }
 
-fn holder(pid: Option<u32>) -> String {
+fn describe_holder(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
 }
 
@@ -130,7 +130,7 @@ pub struct WorkerRecord {
 impl WorkerRecord {
     /// Creates the record of a worker that is to be registered in `pool`.
     pub fn new(pool: &str, facts: Facts) -> WorkerRecord {
-        WorkerRecord { format: FORMAT, pool: pool.to_owned(), facts }
+        WorkerRecord { format: FORMAT_VERSION, pool: pool.to_owned(), facts }
     }
 }
 
@@ -157,8 +157,8 @@ pub struct StateFolder {
 impl StateFolder {
     /// Opens and locks the state directory, creating it if needed.
     pub fn open(path: &Path) -> Result<StateFolder, FolderError> {
-        make_folder(path)?;
-        make_folder(&path.join("facts"))?;
+        create_directory(path)?;
+        create_directory(&path.join("facts"))?;
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
             .read(true)
@@ -168,7 +168,7 @@ impl StateFolder {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|source| FolderError::Io { path: lock_path.clone(), source })?;
-        match file_lock::lock(&lock, Lock::Exclusive, limits::LETTING_GO) {
+        match file_lock::lock(&lock, Lock::Exclusive, limits::LOCK_TIMEOUT) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let mut text = String::new();
@@ -191,10 +191,10 @@ impl StateFolder {
     pub fn identity(&self) -> Result<Identity, FolderError> {
         let path = self.path.join("agent.json");
         if let Some(identity) = read::<Identity>(&path)? {
-            return checked(identity.format, identity, &path);
+            return check_format(identity.format, identity, &path);
         }
         let id = format!("agent-{}", uuid::Uuid::new_v4().simple());
-        let identity = Identity { format: FORMAT, id, key: rand::random() };
+        let identity = Identity { format: FORMAT_VERSION, id, key: rand::random() };
         replace(&path, &identity)?;
         Ok(identity)
     }
@@ -204,10 +204,10 @@ impl StateFolder {
     pub fn certificate(&self) -> Result<String, FolderError> {
         let path = self.path.join("execution.json");
         if let Some(found) = read::<Certificate>(&path)? {
-            return checked(found.format, found.pem, &path);
+            return check_format(found.format, found.pem, &path);
         }
         let made = make::agent().map_err(|error| io_error(&path, io::Error::other(error)))?;
-        let certificate = Certificate { format: FORMAT, pem: made.cert + &made.key };
+        let certificate = Certificate { format: FORMAT_VERSION, pem: made.cert + &made.key };
         replace(&path, &certificate)?;
         Ok(certificate.pem)
     }
@@ -221,11 +221,11 @@ impl StateFolder {
     pub fn next_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
         let path = self.path.join("incarnation.json");
         let last = match read::<Incarnation>(&path)? {
-            Some(found) => checked(found.format, found.incarnation, &path)?,
+            Some(found) => check_format(found.format, found.incarnation, &path)?,
             None => 0,
         };
         let incarnation = last.max(floor) + 1;
-        match replace(&path, &Incarnation { format: FORMAT, incarnation }) {
+        match replace(&path, &Incarnation { format: FORMAT_VERSION, incarnation }) {
             Err(error) if error.is_full() => Ok(incarnation + u64::from(rand::random::<u32>())),
             written => written.map(|()| incarnation),
         }
@@ -235,7 +235,7 @@ impl StateFolder {
     pub fn worker(&self, name: &str) -> Result<Option<WorkerRecord>, FolderError> {
         let path = self.worker_path(name);
         match read::<WorkerRecord>(&path)? {
-            Some(record) => checked(record.format, record, &path).map(Some),
+            Some(record) => check_format(record.format, record, &path).map(Some),
             None => Ok(None),
         }
     }
@@ -251,14 +251,14 @@ impl StateFolder {
     }
 }
 
-fn checked<T>(format: u32, value: T, path: &Path) -> Result<T, FolderError> {
-    if format == FORMAT {
+fn check_format<T>(format: u32, value: T, path: &Path) -> Result<T, FolderError> {
+    if format == FORMAT_VERSION {
         return Ok(value);
     }
-    Err(FolderError::Damaged { path: path.to_owned(), reason: format!("format {format}, this version reads {FORMAT}") })
+    Err(FolderError::Damaged { path: path.to_owned(), reason: format!("format {format}, this version reads {FORMAT_VERSION}") })
 }
 
-fn make_folder(path: &Path) -> Result<(), FolderError> {
+fn create_directory(path: &Path) -> Result<(), FolderError> {
     files::make_private_folder(path).map_err(|source| io_error(path, source))
 }
 
@@ -277,7 +277,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {
 fn replace<T: Serialize>(path: &Path, value: &T) -> Result<(), FolderError> {
     let mut bytes = serde_json::to_vec(value).map_err(|error| io_error(path, error.into()))?;
     // Pad with spaces, which JSON ignores, so that the first write reserves all the space that the file will need.
-    bytes.resize(bytes.len().max(limits::SPACE), b' ');
+    bytes.resize(bytes.len().max(limits::MIN_FILE_BYTES), b' ');
     let temporary = path.with_extension("json.new");
     let file = AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::ContentAndName };
     file.exchange(&bytes).map_err(|source| io_error(path, source))

@@ -27,12 +27,12 @@ use crate::worker::state_folder::{FolderError, WorkerRecord};
 
 /// The delay between attempts to save the worker's record, for example on a full disk. The worker makes no progress in
 /// the meantime.
-const PERSIST_PAUSE: Duration = Duration::from_secs(1);
+const PERSIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The task that owns one worker's state machine.
 pub(super) struct WorkerTask {
     name: String,
-    local: String,
+    local_name: String,
     pool: String,
     machine: WorkerStateMachine,
     lease: Option<AssignedLease>,
@@ -41,24 +41,24 @@ pub(super) struct WorkerTask {
     /// A sender for the task's own inputs. It is weak, so that the task ends when all other senders are gone.
     inputs: mpsc::WeakUnboundedSender<Message>,
     publish: watch::Sender<WorkerStatus>,
-    began: Instant,
-    wake: Option<u64>,
+    started_at: Instant,
+    timer_deadline: Option<u64>,
     /// Whether the latest facts could not be saved because the disk was full or read-only.
     unsaved: bool,
     /// Cancels the current wait for a cleaning slot.
-    waiting: Option<CancellationToken>,
+    slot_wait: Option<CancellationToken>,
     /// The cleaning slot that was just granted, until a run takes it.
     slot: Option<OwnedSemaphorePermit>,
     run: Option<(u64, CancellationToken)>,
     report: Option<(u64, CancellationToken)>,
-    job_answer: Option<oneshot::Sender<JobVerdict>>,
+    verdict_sender: Option<oneshot::Sender<JobVerdict>>,
     context: Arc<AgentContext>,
 }
 
 impl WorkerTask {
     /// Creates the task for a worker without starting it. The task sends messages to itself through `inputs`.
     pub(super) fn new(
-        local: String,
+        local_name: String,
         record: WorkerRecord,
         gate: Arc<Mutex<()>>,
         inputs: mpsc::WeakUnboundedSender<Message>,
@@ -66,8 +66,8 @@ impl WorkerTask {
         context: Arc<AgentContext>,
     ) -> WorkerTask {
         WorkerTask {
-            name: format!("pools/{}/workers/{local}", record.pool),
-            local,
+            name: format!("pools/{}/workers/{local_name}", record.pool),
+            local_name,
             pool: record.pool,
             machine: WorkerStateMachine::new(record.facts),
             lease: None,
@@ -75,14 +75,14 @@ impl WorkerTask {
             gate,
             inputs,
             publish,
-            began: Instant::now(),
-            wake: None,
+            started_at: Instant::now(),
+            timer_deadline: None,
             unsaved: false,
-            waiting: None,
+            slot_wait: None,
             slot: None,
             run: None,
             report: None,
-            job_answer: None,
+            verdict_sender: None,
             context,
         }
     }
@@ -91,9 +91,9 @@ impl WorkerTask {
     pub(super) async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
         let stop = self.context.stop.clone();
         loop {
-            let wake = self.wake.map(|at| self.began + Duration::from_millis(at));
+            let timer_deadline = self.timer_deadline.map(|at| self.started_at + Duration::from_millis(at));
             let sleep = async {
-                match wake {
+                match timer_deadline {
                     Some(at) => tokio::time::sleep_until(at.into()).await,
                     None => std::future::pending().await,
                 }
@@ -110,8 +110,8 @@ impl WorkerTask {
         for (_, cancel) in self.run.iter().chain(&self.report) {
             cancel.cancel();
         }
-        if let Some(waiting) = &self.waiting {
-            waiting.cancel();
+        if let Some(slot_wait) = &self.slot_wait {
+            slot_wait.cancel();
         }
     }
 
@@ -123,14 +123,14 @@ impl WorkerTask {
                 Input::SlotGranted { run }
             }
             Message::Admit { request, reply } => {
-                self.job_answer = Some(reply);
+                self.verdict_sender = Some(reply);
                 asked
             }
         };
-        let now = u64::try_from(self.began.elapsed().as_millis()).expect("the agent's uptime in milliseconds fits in a u64");
-        self.wake = self.wake.filter(|at| *at > now);
+        let now = u64::try_from(self.started_at.elapsed().as_millis()).expect("the agent's uptime in milliseconds fits in a u64");
+        self.timer_deadline = self.timer_deadline.filter(|at| *at > now);
         for action in self.machine.step(now, input) {
-            if !self.act(action).await {
+            if !self.perform(action).await {
                 return;
             }
         }
@@ -146,21 +146,21 @@ impl WorkerTask {
     }
 
     /// Performs one action. Returns `false` if the agent is stopping and the remaining actions must be skipped.
-    async fn act(&mut self, action: Action) -> bool {
+    async fn perform(&mut self, action: Action) -> bool {
         match action {
             Action::Persist(facts) => {
                 if facts.retired.is_some() {
                     self.context.cleaner.retired(&self.name);
                 }
-                let cleans = facts.epoch == 0 && facts.retired.is_none();
-                return self.persist(facts, cleans).await;
+                let is_cleaning = facts.epoch == 0 && facts.retired.is_none();
+                return self.persist(facts, is_cleaning).await;
             }
-            Action::SetTimer(at) => self.wake = Some(self.wake.map_or(at, |known| known.min(at))),
+            Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
             Action::Queue { run } => self.queue(run),
             Action::Dequeue { run } => {
                 tracing::info!(worker = self.name, run, "cleaning run superseded before it started");
-                if let Some(waiting) = self.waiting.take() {
-                    waiting.cancel();
+                if let Some(slot_wait) = self.slot_wait.take() {
+                    slot_wait.cancel();
                 }
             }
             Action::Start(assigned) => self.start(assigned),
@@ -191,9 +191,9 @@ impl WorkerTask {
                 self.lease = None;
             }
             Action::Job { verdict, .. } => {
-                if let Some(answer) = self.job_answer.take() {
+                if let Some(sender) = self.verdict_sender.take() {
                     // The caller may have disconnected. The job stays recorded, so a retry finds it.
-                    let _ = answer.send(verdict);
+                    let _ = sender.send(verdict);
                 }
             }
         }
@@ -204,10 +204,10 @@ impl WorkerTask {
     /// agent stops first.
     ///
     /// Does not wait on a read-only disk, or on a full disk if `is_cleaning` says that no lease depends on the write.
-    async fn persist(&mut self, facts: Facts, cleans: bool) -> bool {
+    async fn persist(&mut self, facts: Facts, is_cleaning: bool) -> bool {
         let record = WorkerRecord::new(&self.pool, facts);
         while let Err(error) = self.save(&record).await {
-            if error.is_read_only() || (cleans && error.is_full()) {
+            if error.is_read_only() || (is_cleaning && error.is_full()) {
                 tracing::warn!(worker = self.name, %error, "cannot write the worker's record yet");
                 self.unsaved = true;
                 return true;
@@ -218,7 +218,7 @@ impl WorkerTask {
                 "cannot write the worker's record: the worker is stalled until the write succeeds"
             );
             tokio::select! {
-                () = tokio::time::sleep(PERSIST_PAUSE) => {}
+                () = tokio::time::sleep(PERSIST_RETRY_DELAY) => {}
                 () = self.context.stop.cancelled() => return false,
             }
         }
@@ -227,15 +227,15 @@ impl WorkerTask {
     }
 
     async fn save(&self, record: &WorkerRecord) -> Result<(), FolderError> {
-        let (folder, local, record) = (Arc::clone(&self.context.folder), self.local.clone(), record.clone());
-        let saved = tokio::task::spawn_blocking(move || folder.save_worker(&local, &record)).await;
+        let (folder, local_name, record) = (Arc::clone(&self.context.folder), self.local_name.clone(), record.clone());
+        let saved = tokio::task::spawn_blocking(move || folder.save_worker(&local_name, &record)).await;
         failpoint::hit("agent.facts.after_sync");
         saved.expect("writing a record does not panic")
     }
 
     fn queue(&mut self, run: u64) {
         let cancel = self.context.stop.child_token();
-        self.waiting = Some(cancel.clone());
+        self.slot_wait = Some(cancel.clone());
         let (slots, inputs) = (Arc::clone(&self.context.slots), self.inputs.clone());
         let idle_check_slot = self.machine.is_idle_check(run).then(|| Arc::clone(&self.context.idle_check_slot));
         self.context.tasks.spawn(async move {
@@ -257,7 +257,7 @@ impl WorkerTask {
     }
 
     fn start(&mut self, assigned: CleaningRun) {
-        self.waiting = None;
+        self.slot_wait = None;
         let slot = self.slot.take().expect("a run is started only when it was granted a slot");
         let cancel = self.context.stop.child_token();
         let (run, name, inputs) = (assigned.run, self.name.clone(), self.inputs.clone());
@@ -274,13 +274,13 @@ impl WorkerTask {
             );
             metrics.run_began();
             drop(gate.lock().await);
-            let began = Instant::now();
+            let started_at = Instant::now();
             let cleaning = tokio::spawn(cleaner.clean(&name, &assigned, cancel));
             let receipt = cleaning.await.unwrap_or_else(|error| {
                 tracing::error!(worker = name, run, %error, "cleaning run stopped because of a bug in the agent");
                 None
             });
-            let elapsed = began.elapsed();
+            let elapsed = started_at.elapsed();
             metrics.run_ended(&assigned.plan, receipt.as_ref());
             tracing::info!(worker = name, run, ?elapsed, receipt = receipt.is_some(), "cleaning run ended");
             drop(slot);

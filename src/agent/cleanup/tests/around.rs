@@ -18,7 +18,7 @@ use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
 /// Returns a worker that has a dedicated user but no namespaces, or `None` if dedicated users are unavailable.
-fn owned() -> Option<Bench> {
+fn bench_with_dedicated_user() -> Option<Bench> {
     let bench = Bench::in_open_folder(&["namespaces"]);
     if bench.roots.uid().is_some() {
         return Some(bench);
@@ -31,8 +31,8 @@ const IPC: [(&str, Kind); 2] = [("strays", Kind::Strays), ("ipc", Kind::Ipc)];
 const SOCKETS: [(&str, Kind); 1] = [("sockets", Kind::Sockets)];
 
 #[tokio::test]
-async fn objects_and_queues_of_the_workers_user_are_removed_and_no_others() {
-    let Some(bench) = owned() else { return };
+async fn removes_only_the_ipc_objects_of_the_workers_user() {
+    let Some(bench) = bench_with_dedicated_user() else { return };
     let uid = bench.roots.uid().unwrap();
     let lease = bench.start(7, "ipcmk -M 64 && ipcmk -Q && ipcmk -S 1 && ipcmk -M 64").await;
     until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
@@ -60,8 +60,8 @@ async fn objects_and_queues_of_the_workers_user_are_removed_and_no_others() {
 }
 
 #[tokio::test]
-async fn who_holds_a_socket_of_the_workers_user_is_ended() {
-    let Some(bench) = owned() else { return };
+async fn kills_the_workers_processes_that_hold_sockets() {
+    let Some(bench) = bench_with_dedicated_user() else { return };
     let script = "exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 5); \
                   open F, \">\", \"$ENV{HOME}/listens\"; close F; sleep 1000'";
     let lease = bench.start(7, script).await;
@@ -79,8 +79,8 @@ async fn who_holds_a_socket_of_the_workers_user_is_ended() {
 }
 
 #[tokio::test]
-async fn a_socket_that_somebody_else_holds_is_left_and_named() {
-    let Some(bench) = owned() else { return };
+async fn reports_a_socket_held_by_another_user() {
+    let Some(bench) = bench_with_dedicated_user() else { return };
     let uid = bench.roots.uid().unwrap();
     // Simulate a socket that the worker's job passed to this process.
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -96,7 +96,7 @@ async fn a_socket_that_somebody_else_holds_is_left_and_named() {
 }
 
 /// Returns a plan whose last step guards `path` and ignores other changes on the host.
-fn guarding(path: &str) -> CleaningPlan {
+fn plan_guarding(path: &str) -> CleaningPlan {
     let mut plan = plan(&ALL);
     let subjects = ["ipc", "queues", "memory", "temporary", "timers", "users"].map(str::to_owned);
     let rules = BaselineRules { guarded: vec![path.to_owned()], allowed: subjects.to_vec(), ..Default::default() };
@@ -106,11 +106,11 @@ fn guarding(path: &str) -> CleaningPlan {
 }
 
 #[tokio::test]
-async fn what_is_guarded_is_compared_with_the_last_clean_worker() {
+async fn guarded_paths_are_compared_with_the_clean_baseline() {
     let bench = Bench::plain(&["cgroup"]);
     let guarded = bench.outside.join("guarded");
     fs::write(&guarded, "precious").unwrap();
-    let plan = guarding(guarded.to_str().unwrap());
+    let plan = plan_guarding(guarded.to_str().unwrap());
     let outcome = async |run| {
         let receipt = clean(&bench, run, &plan).await;
         let last = step(&receipt, "baseline").clone();
@@ -132,11 +132,11 @@ async fn what_is_guarded_is_compared_with_the_last_clean_worker() {
 }
 
 #[tokio::test]
-async fn what_a_later_hook_changes_of_the_guarded_is_residue() {
+async fn guarded_path_changed_by_a_later_hook_is_residue() {
     let bench = Bench::plain(&["cgroup"]);
     let guarded = bench.outside.join("guarded");
     fs::write(&guarded, "precious").unwrap();
-    let mut plan = guarding(guarded.to_str().unwrap());
+    let mut plan = plan_guarding(guarded.to_str().unwrap());
     assert!(clean(&bench, 1, &plan).await.steps.iter().all(|step| step.observed));
     plan.steps.push(hook("sloppy", &format!("echo x > {}", guarded.display()), Duration::from_secs(10)));
     let receipt = clean(&bench, 2, &plan).await;
@@ -145,15 +145,15 @@ async fn what_a_later_hook_changes_of_the_guarded_is_residue() {
 }
 
 /// The tags of the tests that leave files in shared memory.
-const WORDS: [&str; 3] = ["left", "used", "shared"];
+const TEST_TAGS: [&str; 3] = ["left", "used", "shared"];
 
 /// Returns a plan with the default steps. It ignores the leftovers of all concurrent tests except the one with this
 /// tag.
-fn whole(word: &str) -> CleaningPlan {
+fn default_plan(tag: &str) -> CleaningPlan {
     let more = [("ipc", Kind::Ipc), ("sockets", Kind::Sockets), ("baseline", Kind::Baseline)];
     let mut plan = plan(&[&ALL[..], &more].concat());
     let others = ["ipc", "queues", "timers", "users", "temporary", "memory /dev/shm/.tmp"].map(str::to_owned);
-    let theirs = WORDS.iter().filter(|other| **other != word).map(|other| format!("memory /dev/shm/remuda-{other}-"));
+    let theirs = TEST_TAGS.iter().filter(|other| **other != tag).map(|other| format!("memory /dev/shm/remuda-{other}-"));
     let rules = BaselineRules { allowed: others.into_iter().chain(theirs).collect(), ..Default::default() };
     plan.steps.last_mut().unwrap().baseline = Some(rules);
     plan
@@ -161,11 +161,11 @@ fn whole(word: &str) -> CleaningPlan {
 
 /// Two files in `/dev/shm`, named after a test's tag and deleted on drop. Leftovers in `/tmp` could belong to other
 /// tests, so `tests/dirt` covers those.
-struct Left([PathBuf; 2]);
+struct SharedMemoryFiles([PathBuf; 2]);
 
-impl Left {
-    fn of(word: &str) -> Self {
-        Self(["one", "two"].map(|name| format!("/dev/shm/remuda-{word}-{name}-{}", std::process::id()).into()))
+impl SharedMemoryFiles {
+    fn of(tag: &str) -> Self {
+        Self(["one", "two"].map(|name| format!("/dev/shm/remuda-{tag}-{name}-{}", std::process::id()).into()))
     }
 
     fn script(&self) -> String {
@@ -173,24 +173,24 @@ impl Left {
     }
 }
 
-impl Drop for Left {
+impl Drop for SharedMemoryFiles {
     fn drop(&mut self) {
         self.0.iter().for_each(|path| drop(fs::remove_file(path)));
     }
 }
 
-async fn leave(bench: &Bench, epoch: u64, left: &Left) {
+async fn run_job_leaving(bench: &Bench, epoch: u64, left: &SharedMemoryFiles) {
     let lease = bench.start(epoch, &left.script()).await;
     until("the job's dirt", || lease.work().join("done").exists()).await;
 }
 
 #[tokio::test]
-async fn what_an_uncontained_job_leaves_keeps_the_worker_from_use_until_an_operator_decides() {
-    let (bench, left) = (Bench::plain(&[]), Left::of("left"));
-    assert!(clean(&bench, 6, &whole("left")).await.steps.iter().all(|step| step.observed));
-    leave(&bench, 7, &left).await;
+async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
+    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("left"));
+    assert!(clean(&bench, 6, &default_plan("left")).await.steps.iter().all(|step| step.observed));
+    run_job_leaving(&bench, 7, &left).await;
     for run in [8, 9] {
-        let receipt = clean(&bench, run, &whole("left")).await;
+        let receipt = clean(&bench, run, &default_plan("left")).await;
         let baseline = step(&receipt, "baseline");
         assert!(baseline.outcome() == Outcome::Failed && baseline.left == 2, "run {run}: {receipt:#?}");
         for path in &left.0 {
@@ -203,41 +203,41 @@ async fn what_an_uncontained_job_leaves_keeps_the_worker_from_use_until_an_opera
     let noted = || bench.roots.kept().join("activity").exists();
     assert!(noted());
     baseline::accept_named(&bench.roots).unwrap();
-    assert_clean(&bench, &clean(&bench, 10, &whole("left")).await);
+    assert_clean(&bench, &clean(&bench, 10, &default_plan("left")).await);
     assert!(!noted(), "what others order from here on is no job's");
     // The accepted files must not be blamed on the next job.
     bench.start(11, "true").await;
-    assert_clean(&bench, &clean(&bench, 12, &whole("left")).await);
+    assert_clean(&bench, &clean(&bench, 12, &default_plan("left")).await);
     drop(left);
-    assert_clean(&bench, &clean(&bench, 13, &whole("left")).await);
+    assert_clean(&bench, &clean(&bench, 13, &default_plan("left")).await);
 }
 
 #[tokio::test]
-async fn what_somebody_uses_is_his() {
-    let (bench, left) = (Bench::plain(&[]), Left::of("used"));
-    leave(&bench, 7, &left).await;
+async fn files_open_in_another_process_are_not_residue() {
+    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("used"));
+    run_job_leaving(&bench, 7, &left).await;
     let used = left.0.each_ref().map(|path| fs::File::options().append(true).open(path).unwrap());
-    assert_clean(&bench, &clean(&bench, 8, &whole("used")).await);
+    assert_clean(&bench, &clean(&bench, 8, &default_plan("used")).await);
     drop(used);
 }
 
 #[tokio::test]
-async fn what_two_workers_may_have_left_is_answered_for_by_the_last() {
-    let (bench, left) = (Bench::plain(&[]), Left::of("shared"));
+async fn shared_leftovers_are_blamed_on_the_last_worker_cleaned() {
+    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("shared"));
     let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     let spec = supervisor::JobSpec { command: vec!["sleep".into(), "1000".into()], ..Default::default() };
     crate::worker::start_job(&other.lease(3), &spec).await.unwrap();
-    leave(&bench, 7, &left).await;
-    let receipt = clean(&bench, 8, &whole("shared")).await;
+    run_job_leaving(&bench, 7, &left).await;
+    let receipt = clean(&bench, 8, &default_plan("shared")).await;
     assert_clean(&bench, &receipt);
     assert!(receipt.shared_residue && step(&receipt, "baseline").evidence.contains("unattributed=2"), "{receipt:#?}");
     let target = Target { roots: other, run: 9, job: String::new() };
-    let receipt = run(&whole("shared"), &target, CancellationToken::new()).await.unwrap();
+    let receipt = run(&default_plan("shared"), &target, CancellationToken::new()).await.unwrap();
     assert!(receipt.shared_residue && step(&receipt, "baseline").left == 2, "{receipt:#?}");
 }
 
 #[tokio::test]
-async fn nothing_is_looked_for_after_a_job_that_reached_nothing() {
+async fn skips_host_scans_after_a_fully_contained_job() {
     let bench = Bench::without(&[]);
     let capabilities = bench.roots.host().capabilities();
     if !(capabilities.own_uid && capabilities.namespaces) {
@@ -246,7 +246,7 @@ async fn nothing_is_looked_for_after_a_job_that_reached_nothing() {
     let lease = bench.start(7, "echo x > /tmp/x; echo x > /dev/shm/x; echo > done").await;
     until("the job's dirt", || lease.work().join("done").exists()).await;
     assert_eq!(Reach::since_clean(&bench.roots).unwrap(), Reach::Nothing);
-    let receipt = clean(&bench, 8, &whole("")).await;
+    let receipt = clean(&bench, 8, &default_plan("")).await;
     assert_clean(&bench, &receipt);
     for name in ["ipc", "sockets"] {
         assert!(step(&receipt, name).evidence.contains("ended with the job's namespaces"), "{receipt:#?}");
@@ -254,17 +254,17 @@ async fn nothing_is_looked_for_after_a_job_that_reached_nothing() {
 }
 
 #[tokio::test]
-async fn a_further_folder_in_a_shared_place_is_no_residue() {
-    let Some(bench) = owned() else { return };
-    let folder = format!("/var/tmp/remuda-further-{}", std::process::id());
-    fs::create_dir(&folder).unwrap();
-    let folders = vec![folder.clone()];
+async fn extra_directory_in_a_shared_location_is_not_residue() {
+    let Some(bench) = bench_with_dedicated_user() else { return };
+    let directory = format!("/var/tmp/remuda-further-{}", std::process::id());
+    fs::create_dir(&directory).unwrap();
+    let folders = vec![directory.clone()];
     let spec = supervisor::JobSpec { command: vec!["true".into()], folders: folders.clone(), ..Default::default() };
     crate::worker::start_job(&bench.roots.lease(7), &spec).await.unwrap();
-    let mut plan = CleaningPlan { folders, ..whole("") };
+    let mut plan = CleaningPlan { folders, ..default_plan("") };
     // With no allowances, only files owned by the worker's user count as leftovers.
     plan.steps.last_mut().unwrap().baseline = None;
     let receipt = clean(&bench, 8, &plan).await;
-    fs::remove_dir(&folder).unwrap();
+    fs::remove_dir(&directory).unwrap();
     assert_clean(&bench, &receipt);
 }

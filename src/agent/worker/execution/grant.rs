@@ -17,12 +17,12 @@ use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
 
 /// The maximum time to wait for the watch to deliver a lease.
-const WAIT: Duration = Duration::from_secs(5);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the worker's task may take to publish a lease after the watch has passed the revision that granted it.
-const SHOW: Duration = Duration::from_millis(250);
+const PUBLISH_DELAY: Duration = Duration::from_millis(250);
 
 /// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
-static ASKING: Semaphore = Semaphore::const_new(16);
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// Waits until the lease with the proof's epoch is open, and returns it. Fails if it is stale or does not appear in
 /// time.
@@ -49,32 +49,32 @@ pub(super) async fn wait(
         }
     };
     let mut watched = workers.context().watched_revision.subscribe();
-    let in_vain = async {
+    let watch_passed_grant = async {
         if proof.granted_revision == 0
             || watched.wait_for(|revision| *revision >= proof.granted_revision).await.is_err()
         {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(SHOW).await;
+        tokio::time::sleep(PUBLISH_DELAY).await;
     };
     tokio::select! {
         settled = settled => return settled,
-        () = in_vain => {}
-        () = tokio::time::sleep(WAIT) => {}
+        () = watch_passed_grant => {}
+        () = tokio::time::sleep(GRANT_TIMEOUT) => {}
     }
-    Err(ask(workers, proof).await)
+    Err(look_up_lease(workers, proof).await)
 }
 
 /// Asks the registry about an epoch that the watch has not delivered, and returns the error for the caller.
 ///
 /// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
 /// serve it.
-async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
-    let Ok(_asking) = ASKING.try_acquire() else { return not_seen(proof) };
+async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
+    let Ok(_permit) = LOOKUP_PERMITS.try_acquire() else { return not_seen(proof) };
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-    let asked = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
-    match workers.context().link.ask_once(asked).await {
-        Ok(answer) => match answer.lease {
+    let request = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
+    match workers.context().link.ask_once(request).await {
+        Ok(response) => match response.lease {
             Some(lease) if lease.epoch == proof.epoch => not_seen(proof),
             Some(lease) => stale(proof, lease.epoch),
             None => stale(proof, 0),
@@ -90,14 +90,14 @@ async fn ask(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
 /// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
 /// zero if the worker has no lease.
 pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
-    let words = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
+    let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let (presented, current) = (proof.epoch.to_string(), newer.to_string());
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
-    refused(Code::FailedPrecondition, "STALE_LEASE", &words, &facts)
+    refused(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
 }
 
 /// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
 pub(super) fn not_seen(proof: &LeaseProof) -> Status {
-    let words = "the agent has not heard of this lease yet; try again";
-    refused(Code::Unavailable, "GRANT_NOT_SEEN", words, &[("worker", &proof.worker)])
+    let message = "the agent has not heard of this lease yet; try again";
+    refused(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
 }

@@ -24,24 +24,24 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct OfferedInput {
     pub(super) response: WriteInputResponse,
     /// Whether the call should wait and retry, because nothing was accepted but the job may still read.
-    pub(super) waits: bool,
+    pub(super) should_wait: bool,
 }
 
 /// Writes as much of the input as fits. Returns `None` if the command was never started.
 pub(super) fn offer(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
-    let until = request.offset.saturating_add(request.data.len() as u64);
-    let (accepted, waits) = match supervisor::execution_state(lease)? {
+    let end_offset = request.offset.saturating_add(request.data.len() as u64);
+    let (accepted, should_wait) = match supervisor::execution_state(lease)? {
         ExecutionState::None => return Ok(None),
         ExecutionState::Running { .. } => {
             let accepted = supervisor::write_input(lease, request.offset, &request.data, request.end)?;
-            let untaken = accepted < until && accepted <= request.offset;
+            let untaken = accepted < end_offset && accepted <= request.offset;
             (accepted, untaken && !supervisor::input_has_ended(lease)?)
         }
         // The job will never read this input. Report it as accepted, so that the writer does not wait.
         ExecutionState::Ended(_) | ExecutionState::Lost { .. } => {
-            (supervisor::write_input(lease, 0, &[], false)?.max(until), false)
+            (supervisor::write_input(lease, 0, &[], false)?.max(end_offset), false)
         }
     };
-    let answer = WriteInputResponse { accepted, read: supervisor::has_read_input(lease)? };
-    Ok(Some(OfferedInput { answer, waits }))
+    let response = WriteInputResponse { accepted, read: supervisor::has_read_input(lease)? };
+    Ok(Some(OfferedInput { response, should_wait }))
 }

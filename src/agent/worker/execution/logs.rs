@@ -24,9 +24,9 @@ use crate::{cleanup, transfer};
 
 /// The maximum number of bytes per stream in one response. Both streams together stay well below gRPC's default limit
 /// of 4 MiB.
-const CHUNK: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The maximum time for which a call waits for new output.
-const WAIT: Duration = Duration::from_secs(5);
+const MAX_WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
     /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
@@ -38,12 +38,12 @@ impl Executions {
         let status = handle.status().borrow().clone();
         let open = status.lease.filter(|open| open.epoch == proof.epoch);
         let is_over = open.is_none() && status.facts.seen > proof.epoch;
-        let looked = lease.clone();
+        let job_lease = lease.clone();
         // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
         let (awaits_results, job) = blocking(move || {
-            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&looked).is_some();
-            Ok((awaits_results, commands::of(&looked)?))
+            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&job_lease).is_some();
+            Ok((awaits_results, commands::of(&job_lease)?))
         })
         .await?;
         let is_collecting =
@@ -67,7 +67,7 @@ impl OutputService for Executions {
     ) -> Result<Response<ListCommandsResponse>, Status> {
         let proof = check::subject(request.get_ref().lease.as_ref(), None)?.proof;
         let (_, job, over) = self.job(proof, self.visit(proof).await?.is_some()).await?;
-        let commands = job.into_iter().flat_map(|job| job.commands).map(command_out).collect();
+        let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
         Ok(Response::new(ListCommandsResponse { commands, over }))
     }
 
@@ -84,21 +84,21 @@ impl OutputService for Executions {
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
         let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
-        let (changes, until) = (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(WAIT));
-        let answer = loop {
+        let (changes, deadline) = (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(MAX_WAIT));
+        let response = loop {
             let execution = execution.clone();
-            let answer = blocking(move || read(&execution, offsets, is_last)).await?;
-            let Some(changes) = changes.as_ref().filter(|_| answer == ReadOutputResponse::default()) else {
-                break answer;
+            let response = blocking(move || read(&execution, offsets, is_last)).await?;
+            let Some(changes) = changes.as_ref().filter(|_| response == ReadOutputResponse::default()) else {
+                break response;
             };
-            if tokio::time::timeout_at(until, changes.next()).await.is_err() || self.stop.is_cancelled() {
-                break answer;
+            if tokio::time::timeout_at(deadline, changes.next()).await.is_err() || self.stop.is_cancelled() {
+                break response;
             }
         };
         if visit.is_some_and(|visit| visit.ended.is_cancelled()) {
             Err(visits::ended())
         } else {
-            Ok(Response::new(answer))
+            Ok(Response::new(response))
         }
     }
 }
@@ -109,7 +109,7 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {
-        let chunk = commands::peek(execution, stream, offset, CHUNK)?;
+        let chunk = commands::peek(execution, stream, offset, MAX_CHUNK_BYTES)?;
         std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
     let (stdout, stderr) = (next(Stream::Stdout, offsets[0])?, next(Stream::Stderr, offsets[1])?);
@@ -120,7 +120,7 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
     Ok(ReadOutputResponse { stdout, stderr, ended })
 }
 
-fn command_out(command: CommandRecord) -> JobCommand {
+fn command_to_proto(command: CommandRecord) -> JobCommand {
     let path = |word: String| transfer::to_word(OsStr::new(&word)).into_vec();
     let (words, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
     JobCommand {
@@ -137,9 +137,9 @@ fn command_out(command: CommandRecord) -> JobCommand {
 }
 
 fn not_kept(keeps_any: bool) -> Status {
-    let words = match keeps_any {
+    let message = match keeps_any {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
         false => "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each other's output",
     };
-    refused(Code::NotFound, "OUTPUT_NOT_KEPT", words, &[])
+    refused(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
 }

@@ -13,10 +13,10 @@ use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 mod limits {
     /// The maximum number of bytes in one output message. It is large for throughput, but well below gRPC's default
     /// limit of 4 MiB.
-    pub(super) const CHUNK: usize = 256 << 10;
+    pub(super) const MAX_CHUNK_BYTES: usize = 256 << 10;
     /// The maximum number of reads between two checks of whether the job has ended. Its background processes may never
     /// stop writing.
-    pub(super) const ROUNDS: u32 = 64;
+    pub(super) const MAX_READS_PER_STATE_CHECK: u32 = 64;
 }
 
 /// Sends output from the given offsets until the job has ended and everything is sent. Returns the exit status, or
@@ -32,12 +32,12 @@ pub(super) async fn send_output(
     loop {
         // Check the state before reading. A command that had ended by then has written all of its output.
         let state = execution_state(lease).await?;
-        let mut is_all = false;
-        for _ in 0..limits::ROUNDS {
+        let mut is_caught_up = false;
+        for _ in 0..limits::MAX_READS_PER_STATE_CHECK {
             let (after, stdout, stderr) = read(readers).await?;
             readers = after;
-            is_all = stdout.is_none() && stderr.is_none();
-            if is_all {
+            is_caught_up = stdout.is_none() && stderr.is_none();
+            if is_caught_up {
                 break;
             }
             // Alternate between the streams, so that neither starves the other.
@@ -47,15 +47,15 @@ pub(super) async fn send_output(
         }
         match state {
             // Background processes may keep writing, so stop at the output that existed when the job ended.
-            ExecutionState::Ended(exit) if is_all || has_sent_all(&readers, &exit) => {
+            ExecutionState::Ended(exit) if is_caught_up || has_sent_all(&readers, &exit) => {
                 send_missing(&readers, &exit, parts).await;
                 return Ok(Some(status_of(&exit)));
             }
-            ExecutionState::Running { .. } if is_all => {
+            ExecutionState::Running { .. } if is_caught_up => {
                 changes.next().await;
             }
-            ExecutionState::Lost { why } if is_all => return Err(lost(&why)),
-            ExecutionState::None if is_all => return Ok(None),
+            ExecutionState::Lost { why } if is_caught_up => return Err(lost(&why)),
+            ExecutionState::None if is_caught_up => return Ok(None),
             _ => {}
         }
     }
@@ -91,7 +91,7 @@ async fn read(
     (mut stdout, mut stderr): (Reader, Reader),
 ) -> Result<((Reader, Reader), Option<OutputChunk>, Option<OutputChunk>), Status> {
     let chunk = |reader: &mut Reader| {
-        let chunk = reader.next(limits::CHUNK)?;
+        let chunk = reader.next(limits::MAX_CHUNK_BYTES)?;
         io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
     blocking(move || {

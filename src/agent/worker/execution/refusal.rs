@@ -11,22 +11,22 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 const DOMAIN: &str = "remuda";
 
 /// Returns the error for a request that was refused and had no effect. `facts` become the error's metadata.
-pub(super) fn refused(code: Code, reason: &str, words: &str, facts: &[(&str, &str)]) -> Status {
+pub(super) fn refused(code: Code, reason: &str, message: &str, facts: &[(&str, &str)]) -> Status {
     let mut metadata: HashMap<String, String> = facts.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
-    Status::with_error_details(code, words, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
+    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
 }
 
 /// Returns the error for an invalid request, listing all invalid fields.
-pub(super) fn invalid(wrong: &[(&str, String)]) -> Status {
+pub(super) fn invalid(violations: &[(&str, String)]) -> Status {
     let mut details = ErrorDetails::new();
     let outcome = HashMap::from([("outcome".into(), "absent".into())]);
     details.set_error_info("INVALID_FIELD", DOMAIN, outcome);
-    for (field, description) in wrong {
+    for (field, description) in violations {
         details.add_bad_request_violation(*field, description);
     }
-    let words: Vec<_> = wrong.iter().map(|(field, description)| format!("{field}: {description}")).collect();
-    Status::with_error_details(Code::InvalidArgument, words.join("; "), details)
+    let message: Vec<_> = violations.iter().map(|(field, description)| format!("{field}: {description}")).collect();
+    Status::with_error_details(Code::InvalidArgument, message.join("; "), details)
 }
 
 /// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.

@@ -36,17 +36,17 @@ mod limits {
     use std::time::Duration;
 
     /// The interval at which a visit is verified with the cluster.
-    pub(super) const CHECK: Duration = Duration::from_secs(2);
+    pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a visit lasts without confirmation from the cluster. This is longer than a leader election.
-    pub(super) const UNCONFIRMED: Duration = Duration::from_secs(15);
+    pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
     /// The maximum duration of a visit. The cluster has the same limit, but its clock stops while it has no leader.
-    pub(super) const LONGEST: Duration = Duration::from_secs(3_600);
+    pub(super) const MAX_DURATION: Duration = Duration::from_secs(3_600);
     /// The maximum number of scans for a visit's processes, which may fork while they are being killed.
-    pub(super) const SEARCHES: u32 = 20;
+    pub(super) const MAX_KILL_SCANS: u32 = 20;
 }
 
 /// Limits concurrent visit lookups in the cluster, because they are made on behalf of unauthenticated callers.
-static ASKING: Semaphore = Semaphore::const_new(16);
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// The visits that are in use, keyed by worker, epoch and the hash of the visit's secret.
 pub(super) type Visits = Mutex<HashMap<(String, u64, [u8; 32]), Arc<Visit>>>;
@@ -67,9 +67,9 @@ pub struct Visit {
 impl Visit {
     /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
     pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
-        let words = if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
+        let message = if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
         let id =
-            id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", words, &[]))?;
+            id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
         Ok(format!("{}{id}", self.prefix))
     }
@@ -100,8 +100,8 @@ impl Executions {
             known.is_used.store(true, Ordering::Relaxed);
             return if known.ended.is_cancelled() { Err(ended()) } else { Ok(Some(Arc::clone(known))) };
         }
-        let _asking = ASKING.try_acquire().map_err(|_| grant::not_seen(proof))?;
-        let enters = self.ask(proof).await;
+        let _permit = LOOKUP_PERMITS.try_acquire().map_err(|_| grant::not_seen(proof))?;
+        let enters = self.check_visit(proof).await;
         let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::not_seen(proof) })?;
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
@@ -124,10 +124,10 @@ impl Executions {
 
     /// Verifies a visit with the cluster. Returns `true` if the visitor may run commands, and `false` if it may only
     /// read.
-    async fn ask(&self, proof: &LeaseProof) -> Result<bool, Error> {
+    async fn check_visit(&self, proof: &LeaseProof) -> Result<bool, Error> {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
-        let answer = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
-        Ok(answer.visit.is_some_and(|visit| visit.enters))
+        let response = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
+        Ok(response.visit.is_some_and(|visit| visit.enters))
     }
 
     /// Keeps verifying a visit. Returns when it has ended or is no longer in use.
@@ -137,22 +137,22 @@ impl Executions {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
         };
-        while began.elapsed() < limits::LONGEST && confirmed.elapsed() < limits::UNCONFIRMED {
-            tokio::time::sleep(limits::CHECK).await;
+        while began.elapsed() < limits::MAX_DURATION && confirmed.elapsed() < limits::CONFIRMATION_TIMEOUT {
+            tokio::time::sleep(limits::RECHECK_INTERVAL).await;
             {
                 let mut visits = self.visits.lock();
                 let is_used = visit.is_used.swap(false, Ordering::Relaxed);
                 // The table and this task hold one reference each, so any further reference belongs to a call in
                 // progress.
-                let mine = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
-                let is_held = visits.values().any(|known| mine(known) && Arc::strong_count(known) > 2);
+                let is_this_visit = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
+                let is_held = visits.values().any(|known| is_this_visit(known) && Arc::strong_count(known) > 2);
                 if !(is_used || is_held || (visit.has_run.load(Ordering::Relaxed) && is_open())) {
                     // If the visit is presented again, it is verified again.
-                    visits.retain(|_, known| !mine(known));
+                    visits.retain(|_, known| !is_this_visit(known));
                     return;
                 }
             }
-            match self.ask(proof).await {
+            match self.check_visit(proof).await {
                 Ok(_) => confirmed = Instant::now(),
                 Err(error) if is_refusal(&error) => return,
                 Err(_) => {}
@@ -178,14 +178,14 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     }
     let boot = process::boot_id()?;
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
-    let firsts: Vec<_> = records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
+    let main_processes: Vec<_> = records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
     let entry = format!("{VISIT_MARK}={}", mark(lease, prefix));
-    for _ in 0..limits::SEARCHES {
+    for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());
         let living = all.iter().filter(|process| process.is_alive());
         let found: Vec<_> =
-            living.map(|process| process.id).filter(|id| firsts.contains(id) || is_marked(id.pid)).collect();
+            living.map(|process| process.id).filter(|id| main_processes.contains(id) || is_marked(id.pid)).collect();
         if found.is_empty() {
             break;
         }

@@ -14,9 +14,9 @@ use super::Link;
 
 /// A link's report streams, one per replica.
 #[derive(Default)]
-pub(super) struct Streams(Pipes<ReportCalls>);
+pub(super) struct ReportStreams(Pipes<ReportCalls>);
 
-impl std::fmt::Debug for Streams {
+impl std::fmt::Debug for ReportStreams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Streams(..)")
     }

@@ -9,29 +9,29 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Default)]
 pub struct Farewell {
     /// The retired workers listed in the last heartbeat that received a response.
-    named: watch::Sender<Vec<String>>,
+    acknowledged: watch::Sender<Vec<String>>,
     /// Wakes the heartbeat loop so that it sends the next heartbeat immediately.
-    hurry: Notify,
+    send_now: Notify,
 }
 
 impl Farewell {
     /// Triggers a heartbeat and waits until one that lists these retired workers has received a response.
-    pub(crate) async fn said(&self, retired: &[String]) {
-        let mut named = self.named.subscribe();
-        self.hurry.notify_one();
-        drop(named.wait_for(|named| retired.iter().all(|worker| named.contains(worker))).await);
+    pub(crate) async fn wait_until_acknowledged(&self, retired: &[String]) {
+        let mut acknowledged = self.acknowledged.subscribe();
+        self.send_now.notify_one();
+        drop(acknowledged.wait_for(|acknowledged| retired.iter().all(|worker| acknowledged.contains(worker))).await);
     }
 
     /// Records that a heartbeat that listed these retired workers has received a response.
     pub(super) fn answered(&self, retired: Vec<String>) {
-        self.named.send_replace(retired);
+        self.acknowledged.send_replace(retired);
     }
 
     /// Waits until the next heartbeat is due.
     pub(super) async fn next_heartbeat(&self, interval: Duration) {
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
-            () = self.hurry.notified() => {}
+            () = self.send_now.notified() => {}
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long a watch may take to reach a revision that the leader is known to have applied, before it is dropped.
-const BEHIND: Duration = Duration::from_secs(2);
+const MAX_LAG: Duration = Duration::from_secs(2);
 
 /// The state that a session's watch and heartbeats share in order to detect lag.
 #[derive(Debug)]
@@ -32,13 +32,13 @@ impl WatchLag {
     }
 
     /// Restarts the lag timer, because the watch is still making progress.
-    pub(super) fn goes_on(&mut self, now: Instant) {
+    pub(super) fn restart_timer(&mut self, now: Instant) {
         if let Some((_, since)) = &mut self.missing {
             *since = now;
         }
     }
 
-    pub(super) fn behind(&self, now: Instant) -> bool {
-        self.missing.is_some_and(|(_, since)| now.duration_since(since) > BEHIND)
+    pub(super) fn is_lagging(&self, now: Instant) -> bool {
+        self.missing.is_some_and(|(_, since)| now.duration_since(since) > MAX_LAG)
     }
 }

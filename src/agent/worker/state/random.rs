@@ -21,7 +21,7 @@ impl Random {
 
 /// Checks safety properties of the state machine's actions across agent restarts, and counts them.
 #[derive(Default)]
-struct Judge {
+struct Checker {
     running: Option<u64>,
     newest_started: u64,
     newest_admitted: u64,
@@ -32,8 +32,8 @@ struct Judge {
     stale: usize,
 }
 
-impl Judge {
-    fn see(&mut self, actions: &[Action], disk: &mut Facts) {
+impl Checker {
+    fn observe(&mut self, actions: &[Action], disk: &mut Facts) {
         for action in actions {
             match action {
                 Action::Persist(facts) => {
@@ -77,7 +77,7 @@ impl Judge {
 }
 
 /// Generates the next assignment in the registry's log. Its token never decreases.
-fn next(random: &mut Random, token: &mut u64) -> Assignment {
+fn next_assignment(random: &mut Random, token: &mut u64) -> Assignment {
     let kind = match random.below(4) {
         0 => AssignmentKind::Idle,
         1 => {
@@ -110,34 +110,34 @@ fn next(random: &mut Random, token: &mut u64) -> Assignment {
     Assignment { token: *token, kind }
 }
 
-fn live(seed: u64, judge: &mut Judge) {
+fn run_history(seed: u64, checker: &mut Checker) {
     let mut random = Random(seed * 2 + 1);
     let (mut token, mut session, mut now) = (0, 1, 0);
     let mut log: Vec<(u64, Assignment)> = Vec::new();
     let mut disk = Facts::default();
     let mut machine = WorkerStateMachine::new(disk.clone());
-    *judge = Judge { running: None, newest_started: 0, newest_admitted: 0, ..std::mem::take(judge) };
+    *checker = Checker { running: None, newest_started: 0, newest_admitted: 0, ..std::mem::take(checker) };
     for _ in 0..400 {
         now += 5;
         let input = match random.below(16) {
             0..4 => {
-                log.push((session, next(&mut random, &mut token)));
+                log.push((session, next_assignment(&mut random, &mut token)));
                 continue;
             }
             // Usually deliver the newest entry, but sometimes an older one, as a lagging replica or an ended session's
             // stream would.
             4..9 if !log.is_empty() => {
                 let at = if random.below(3) == 0 { random.below(log.len()) } else { log.len() - 1 };
-                let (of, assignment) = log[at].clone();
-                let of = if random.below(4) == 0 { of } else { session };
-                Input::Assigned { session: of, revision: at as u64, assignment }
+                let (from_session, assignment) = log[at].clone();
+                let from_session = if random.below(4) == 0 { from_session } else { session };
+                Input::Assigned { session: from_session, revision: at as u64, assignment }
             }
             9 => {
                 session += 1;
                 Input::SessionOpened { session, revision: log.len() as u64 }
             }
             10 | 11 => Input::SlotGranted { run: random.below(token as usize + 1) as u64 },
-            12 => match judge.running.take() {
+            12 => match checker.running.take() {
                 Some(run) => Input::RunEnded { run, receipt: (random.below(4) > 0).then(Arc::default) },
                 None => Input::TimerFired,
             },
@@ -149,7 +149,7 @@ fn live(seed: u64, judge: &mut Judge) {
             },
             _ if random.below(6) == 0 => {
                 // The agent crashes along with its run. The next process knows only what was synced.
-                (judge.running, judge.crashes) = (None, judge.crashes + 1);
+                (checker.running, checker.crashes) = (None, checker.crashes + 1);
                 machine = WorkerStateMachine::new(disk.clone());
                 session += 1;
                 Input::SessionOpened { session, revision: log.len() as u64 }
@@ -161,24 +161,24 @@ fn live(seed: u64, judge: &mut Judge) {
             },
         };
         let actions = machine.step(now, input);
-        judge.see(&actions, &mut disk);
+        checker.observe(&actions, &mut disk);
     }
 }
 
 #[test]
 fn no_history_cleans_a_busy_worker_or_runs_two_things_at_once() {
-    let mut judge = Judge::default();
+    let mut checker = Checker::default();
     for seed in 1..=2_000 {
-        live(seed, &mut judge);
+        run_history(seed, &mut checker);
     }
     // Make sure that the random histories cover all interesting cases.
-    for (what, often) in [
-        ("starts", judge.starts),
-        ("admissions", judge.admissions),
-        ("cancels", judge.cancels),
-        ("crashes", judge.crashes),
-        ("stale askers", judge.stale),
+    for (what, count) in [
+        ("starts", checker.starts),
+        ("admissions", checker.admissions),
+        ("cancels", checker.cancels),
+        ("crashes", checker.crashes),
+        ("stale askers", checker.stale),
     ] {
-        assert!(often > 500, "only {often} {what}");
+        assert!(count > 500, "only {count} {what}");
     }
 }

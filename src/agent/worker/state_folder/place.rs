@@ -19,22 +19,22 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT, FolderError, StateFolder, checked, io_error, read, replace};
+use super::{FORMAT_VERSION, FolderError, StateFolder, check_format, io_error, read, replace};
 
 mod limits {
     /// The maximum gap, in seconds, between a file's mtime and ctime for it to count as written in place and not
     /// copied.
-    pub(super) const IN_PLACE: i64 = 10;
+    pub(super) const MAX_TIMESTAMP_GAP_SECS: i64 = 10;
     /// The number of characters of the location hash that are appended to the machine ID.
-    pub(super) const SHORT: usize = 12;
+    pub(super) const HASH_SUFFIX_LEN: usize = 12;
 }
 
 /// The file with the hardware UUID, which differs between virtual machines cloned from one image. Only root can read
 /// it.
-const HARDWARE: &str = "/sys/class/dmi/id/product_uuid";
+const HARDWARE_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Place {
+struct LocationRecord {
     format: u32,
     place: String,
     machine: String,
@@ -45,10 +45,10 @@ impl StateFolder {
     /// or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
         let (place, path) = (self.location_hash()?, self.place_path());
-        let moved = || format!("{machine_id}+{}", &place[..limits::SHORT]);
-        match read::<Place>(&path)? {
+        let moved = || format!("{machine_id}+{}", &place[..limits::HASH_SUFFIX_LEN]);
+        match read::<LocationRecord>(&path)? {
             Some(known) => {
-                let known = checked(known.format, known, &path)?;
+                let known = check_format(known.format, known, &path)?;
                 let same = known.place == place && known.machine.split('+').next() == Some(machine_id);
                 Ok(if same { known.machine } else { moved() })
             }
@@ -61,8 +61,8 @@ impl StateFolder {
     /// Saves the machine name under which the registry has opened a session.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
         let path = self.place_path();
-        let now = Place { format: FORMAT, place: self.location_hash()?, machine: machine.to_owned() };
-        if read::<Place>(&path)?.as_ref() == Some(&now) { Ok(()) } else { replace(&path, &now) }
+        let current = LocationRecord { format: FORMAT_VERSION, place: self.location_hash()?, machine: machine.to_owned() };
+        if read::<LocationRecord>(&path)?.as_ref() == Some(&current) { Ok(()) } else { replace(&path, &current) }
     }
 
     fn place_path(&self) -> PathBuf {
@@ -73,7 +73,7 @@ impl StateFolder {
     /// hardware on another.
     fn location_hash(&self) -> Result<String, FolderError> {
         let path = fs::canonicalize(&self.path).map_err(|source| io_error(&self.path, source))?;
-        let hardware = fs::read_to_string(HARDWARE);
+        let hardware = fs::read_to_string(HARDWARE_UUID_PATH);
         let hardware = hardware.unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
         let inode = self.identity_file()?.ino();
         let place = format!("{}\n{inode}\n{}", hardware.trim(), path.display());
@@ -82,7 +82,7 @@ impl StateFolder {
 
     fn was_written_here(&self) -> Result<bool, FolderError> {
         let file = self.identity_file()?;
-        Ok(file.ctime().saturating_sub(file.mtime()) < limits::IN_PLACE)
+        Ok(file.ctime().saturating_sub(file.mtime()) < limits::MAX_TIMESTAMP_GAP_SECS)
     }
 
     fn identity_file(&self) -> Result<fs::Metadata, FolderError> {
