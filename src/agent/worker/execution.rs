@@ -362,14 +362,14 @@ impl ExecutionService for Executions {
             let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer(&lease, &offered)).await?;
-            let OfferedInput { answer, should_wait } = offered.ok_or_else(|| not_found(proof))?;
+            let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found(proof))?;
             if !should_wait || Instant::now() >= deadline {
-                return Ok(Response::new(answer));
+                return Ok(Response::new(response));
             }
             tokio::select! {
                 () = tokio::time::sleep(poll_interval) => poll_interval = (poll_interval * 2).min(input::MAX_POLL_INTERVAL),
                 // The agent is stopping. The client can send the rest to the next agent process.
-                () = self.stop.cancelled() => return Ok(Response::new(answer)),
+                () = self.stop.cancelled() => return Ok(Response::new(response)),
             }
         }
     }
