@@ -1,4 +1,4 @@
-//! The configuration alone: sources, kinds, places, and every key with a bad value.
+//! Tests loading and validating the agent's configuration.
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn parse(text: &str) -> Result<AgentConfig, ConfigError> {
     load(text, &[], &[])
 }
 
-/// The violations, each beginning with the file's name, the variable's or `flag`.
+/// Returns the validation errors, each starting with the file name, the variable name or `flag`.
 fn violations(result: Result<AgentConfig, ConfigError>) -> Vec<String> {
     let Err(ConfigError::Problems(problems)) = result else { panic!("expected problems, got {result:?}") };
     let short = |text: String| text.find("agent.toml").map(|at| text[at..].to_owned()).unwrap_or(text);

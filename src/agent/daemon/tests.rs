@@ -1,4 +1,4 @@
-//! The whole agent: how it starts, what it serves, and how it ends.
+//! Tests a complete agent: startup, the services that it exposes, and shutdown.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,7 +19,7 @@ mod cancelled_calls;
 
 const W1: &str = "pools/ci/workers/w-1";
 
-/// Starts a job that ignores nothing and ends by itself only after a minute; returns its pid.
+/// Starts a job that sleeps for a minute and handles signals normally. Returns its PID.
 async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
     let epoch = rig.registry.lease(W1, b"s");
     let word = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
@@ -28,7 +28,7 @@ async fn job(rig: &Rig, agent: &HostAgent) -> u32 {
     let env = std::collections::HashMap::from([("STORY".to_owned(), word.clone())]);
     let request = ExecuteRequest { lease: Some(lease), command, env, ..Default::default() };
     agent.executions().await.execute(request).await.unwrap();
-    // By its environment: in a namespace of its own it does not know the number that it has out here.
+    // Find the process by its environment, because inside a PID namespace it does not know its PID on the host.
     let entry = format!("STORY={word}");
     let find = || {
         let all = crate::os::process::all().unwrap().processes.into_iter();
@@ -114,7 +114,7 @@ async fn an_idle_connection_does_not_hold_up_the_end() {
     tokio::time::timeout(Duration::from_secs(5), agent.stop()).await.expect("in time");
 }
 
-/// Many commands are given up at once where their caller is: its other calls go on.
+/// When a client cancels many calls at once, its other calls on the same connection must keep working.
 #[tokio::test]
 async fn cancelled_calls_end_no_others() {
     let rig = Rig::new(1).await;

@@ -1,4 +1,4 @@
-//! Probes of each kind against real servers, also such that never answer.
+//! Tests each kind of probe against real servers, including ones that never respond.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ async fn run(bench: &Bench, probe: &Probe) -> ProbeResult {
     result
 }
 
-/// A server that answers every connection with these words, or never if there are none.
+/// Starts a server that sends `response` on every connection, or never responds if it is `None`. Returns its port.
 async fn server(words: Option<&'static str>) -> u32 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -83,7 +83,7 @@ async fn http() {
     assert!(result.detail.contains("is not a path"), "{result:?}");
 }
 
-/// A server that answers by path, each answer closing its connection.
+/// Starts a server that picks its response by request path and then closes the connection. Returns its port.
 async fn paths(answers: &'static [(&'static str, &'static str)]) -> u32 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -170,7 +170,7 @@ async fn exec() {
 async fn thresholds_count_in_a_row() {
     let bench = Bench::without(&["cgroup"]);
     let tries = bench.outside.join("tries");
-    // Fails, succeeds, fails, succeeds from then on.
+    // The script fails, succeeds, fails, and then always succeeds.
     let script = format!("echo >> {0}; n=$(wc -l < {0}); [ $n = 2 ] || [ $n -gt 3 ]", tries.display());
     let exec = |script: String| Some(sh(script, false));
     let mut planned = Probe {
@@ -218,7 +218,7 @@ async fn a_plugin_that_does_not_know_is_told_apart_from_one_that_found_something
     }
 }
 
-/// A plan with these probes and this time for its check.
+/// Returns a plan with these exec probes and this timeout for the whole check.
 fn plan(check: Duration, probes: Vec<(&str, String)>) -> CleaningPlan {
     let planned = |(name, script): (&str, String)| Probe {
         name: name.to_owned(),

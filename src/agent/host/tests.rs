@@ -1,4 +1,4 @@
-//! Names, and what survives a restart.
+//! Tests worker directory names and the agent's instance ID.
 
 use super::*;
 

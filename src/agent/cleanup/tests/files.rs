@@ -1,4 +1,4 @@
-//! Trees that a hostile job prepared.
+//! Tests the deletion of directory trees that a hostile job has prepared.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -15,12 +15,12 @@ use super::*;
 use crate::host::trial::{skip, until};
 use crate::supervisor;
 
-/// With the kernel's way of resolving names, and with our own.
+/// Returns one fixture that uses `openat2` and one that uses the fallback.
 fn benches() -> [Bench; 2] {
     [Bench::without(&["cgroup"]), Bench::without(&["cgroup", "openat2"])]
 }
 
-/// A lease's folder without a job.
+/// Creates the working directory of lease 7 without running a job.
 fn prepared(bench: &Bench) -> PathBuf {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
@@ -33,7 +33,7 @@ async fn assert_removed(bench: &Bench) -> CleaningReceipt {
     receipt
 }
 
-/// A folder outside that must stay as it is.
+/// Creates a directory outside the worker that cleaning must not change.
 fn guarded(bench: &Bench) -> PathBuf {
     let guarded = bench.outside.join("guarded");
     fs::create_dir_all(guarded.join("inner")).unwrap();
@@ -54,7 +54,7 @@ fn open(path: &Path) -> OwnedFd {
 
 #[tokio::test]
 async fn ten_thousand_levels() {
-    // With a user of the job's own it could wait.
+    // Disable dedicated users, which would let the deletion be deferred.
     for without in [["cgroup", "own-uid"].as_slice(), &["cgroup", "own-uid", "openat2"]] {
         let bench = Bench::in_memory_without(without);
         let mut folder = open(&prepared(&bench));
@@ -104,7 +104,7 @@ async fn symlinks_are_removed_and_not_followed() {
         symlink("/proc/self/cwd", work.join("magic")).unwrap();
         fs::create_dir(work.join("d")).unwrap();
         symlink(guarded.join("inner"), work.join("d/link")).unwrap();
-        // Also where the agent's own folders are expected.
+        // Also put symlinks in place of the agent's own directories.
         let tmp = bench.roots.temporaries();
         fs::remove_dir(&tmp).unwrap();
         symlink(&guarded, &tmp).unwrap();
@@ -118,7 +118,7 @@ async fn symlinks_are_removed_and_not_followed() {
 async fn symlinks_swapped_in_while_it_walks_lead_nowhere() {
     for bench in benches() {
         let (work, guarded) = (prepared(&bench), guarded(&bench));
-        // Holds the work folder open, so that it reaches it also when it was moved aside.
+        // Keep the working directory open, so that the thread can still reach it after it has been moved aside.
         let folder = Arc::new(open(&work));
         let done = Arc::new(AtomicBool::new(false));
         let swapper = std::thread::spawn({
@@ -241,7 +241,7 @@ async fn an_operators_mount_stays_and_a_jobs_does_not() {
     let first = clean(&bench, 1, &plan).await.steps.remove(0);
     assert_eq!((first.outcome(), first.removed), (Outcome::Done, 0), "{first:?}");
     job_mounts(&bench, 2, &plan, &guarded, &jobs).await;
-    // On top of the operator's own, too.
+    // Also stack a mount on top of the operator's.
     rustix::mount::mount_bind(&bench.outside, &operators).unwrap();
     let second = clean(&bench, 3, &plan).await.steps.remove(0);
     assert_eq!((second.outcome(), second.removed), (Outcome::Done, 2), "{second:?}");
@@ -251,8 +251,8 @@ async fn an_operators_mount_stays_and_a_jobs_does_not() {
     assert_untouched(&guarded);
 }
 
-/// A job with the plan's further folders, which has ended, and a mount that it left. (Tests share a mount namespace with
-/// the jobs that they start, so who calls makes no difference.)
+/// Runs a job with the plan's extra directories, then mounts `source` on `point` as if the job had done it. The test
+/// and the job share a mount namespace, so the effect is the same.
 async fn job_mounts(bench: &Bench, epoch: u64, plan: &CleaningPlan, what: &Path, point: &Path) {
     let lease = bench.roots.lease(epoch);
     let command = vec!["true".to_owned()];
@@ -282,7 +282,7 @@ async fn the_whole_plan_leaves_an_operators_mount_in_a_further_folder_every_time
             fs::create_dir_all(cache.join("jobs")).unwrap();
             fs::write(cache.join("deep/file"), "x").unwrap();
         }
-        // One that came while the worker was clean is the operator's as well.
+        // A mount that appeared while the worker was clean is also the operator's.
         let late = cache.join("deep/late");
         fs::create_dir(&late).unwrap();
         rustix::mount::mount_bind(&guarded, &late).unwrap();
@@ -392,7 +392,7 @@ async fn what_a_cut_plan_leaves_is_no_baseline() {
     }
     let stopped = clean(&bench, 8, &plan(&[("stop", Kind::Stop)])).await;
     assert_eq!(stopped.steps[0].outcome(), Outcome::Done);
-    // The first whole plan after it must not take the mount, or the folders, for what was there before.
+    // The next full plan must not treat the mount or the directories as part of the baseline.
     let receipt = clean(&bench, 9, &plan(&ALL)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");

@@ -1,15 +1,12 @@
-//! The walker against opponents that act at random: trees of everything that a job can make, changed while they
-//! are emptied.
+//! Fuzzes the walker with random trees that other threads modify while they are being deleted.
 //!
-//! A seed says what tree there is, who changes it and how: threads that hold folders of it open, as leftovers of a job
-//! would, and make, rename, exchange, link, close and remove in them. They stop after a while. Whatever they did
-//! meanwhile, the walk ends, nothing outside was touched, and a last walk, after they stopped, leaves nothing.
+//! A seed determines the tree and the modifications. The opponent threads hold directories open, as a job's leftover
+//! processes would, and create, rename, exchange, link, chmod and remove entries in them for a short time. Whatever
+//! they do, the walk must end, nothing outside the tree may change, and a final walk must leave nothing.
 //!
-//! A sample runs with every test; `make fuzz` goes on for `REMUDA_FUZZ_SECONDS`, from `REMUDA_FUZZ_SEED` on. Who is
-//! faster no engine can repeat, so `make guided`, whose engine chooses trees by the code that they reach, has them made
-//! before the walk begins.
-//!
-//! Never here: what exactly is left of a tree that does not change; see `model`.
+//! The normal test suite runs a small sample. `make fuzz` runs for `REMUDA_FUZZ_SECONDS`, starting at
+//! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make guided` applies all modifications before
+//! the walk starts.
 
 #![allow(unexpected_cfgs, reason = "`fuzzing` is what fuzzers' builds are known by everywhere")]
 
@@ -29,19 +26,19 @@ use super::*;
 mod limits {
     use std::time::Duration;
 
-    /// Trees in every test run: about a second.
+    /// The number of trees in a normal test run, which takes about a second.
     pub(super) const SAMPLE: u64 = 40;
-    /// How long the fuzzer runs by default.
+    /// The default duration of a long fuzzing run.
     pub(super) const LONG: Duration = Duration::from_secs(600);
-    /// How long a tree is worked against: longer than an undisturbed walk takes.
+    /// How long the opponents modify a tree. This is longer than an undisturbed walk takes.
     pub(super) const AGAINST: Duration = Duration::from_millis(8);
-    /// Who works against one walk.
+    /// The number of threads that modify a tree during a walk.
     pub(super) const OPPONENTS: usize = 3;
-    /// Folders that each of them holds open.
+    /// The number of directories that each opponent holds open.
     pub(super) const HELD: usize = 6;
 }
 
-/// Folders of a tree that an opponent holds open.
+/// Opens the top of a tree and some random directories in it, for one opponent.
 fn held(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
     let mut folders = vec![top.to_path_buf()];
     let mut place = 0;
@@ -57,7 +54,7 @@ fn held(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
     chosen
 }
 
-/// One change, of whatever is there.
+/// Makes one random modification. Returns `true` if it succeeded.
 fn change(folders: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
     const NAMES: [&str; 6] = ["a", "b", "c", "inner", "-", "\u{1f40e}"];
     let mut name = || NAMES[random.below(NAMES.len())];
@@ -81,10 +78,10 @@ fn change(folders: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
     done.is_ok()
 }
 
-/// Puts a symlink in the place of a folder that has something in it, and the folder in its.
+/// Repeatedly exchanges a non-empty directory with a symlink to `guarded`.
 fn swap(here: &OwnedFd, guarded: &Path) -> bool {
     let _ = rustix::fs::mkdirat(here, "inner", Mode::RWXU);
-    // By a descriptor: the name may be the symlink's just then.
+    // Use a descriptor, because the name may refer to the symlink at this moment.
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if let Ok(inner) = rustix::fs::openat(here, "inner", flags, Mode::empty()) {
         let _ = rustix::fs::mkdirat(&inner, "a", Mode::RWXU);
@@ -93,14 +90,14 @@ fn swap(here: &OwnedFd, guarded: &Path) -> bool {
     (0..4).all(|_| rustix::fs::renameat_with(here, "inner", here, "spare", RenameFlags::EXCHANGE).is_ok())
 }
 
-/// Closes a folder; never what a symlink leads to.
+/// Removes all permissions from a directory, without following symlinks.
 fn close(here: &OwnedFd, name: &str) -> rustix::io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(here, name, flags, Mode::empty())?;
     rustix::fs::chmod(format!("/proc/self/fd/{}", folder.as_raw_fd()), Mode::empty())
 }
 
-/// What must be the same after anything: the guarded folder's entries, modes and contents.
+/// Returns the paths, modes and contents of the guarded directory, which must never change.
 fn look(guarded: &Path) -> Vec<(String, u32, Vec<u8>)> {
     let mut seen = Vec::new();
     for place in ["", "file", "inner", "inner/file"].map(|name| guarded.join(name)) {
@@ -121,7 +118,7 @@ fn walk_once(top: &Path, openat2: bool) -> (u64, String) {
     (walker.left, walker.evidence.text())
 }
 
-/// Makes what must stay untouched, in this folder.
+/// Creates the guarded directory, which the walker must not touch, inside `directory`.
 fn guard(folder: &Path) -> PathBuf {
     let guarded = folder.join("guarded");
     fs::create_dir_all(guarded.join("inner")).unwrap();
@@ -131,7 +128,8 @@ fn guard(folder: &Path) -> PathBuf {
     guarded
 }
 
-/// Trees from `seed` on, until `enough` says so. Gives how many there were, and how many changes were made under walks.
+/// Tests trees starting at `seed` until `enough` returns `true`. Returns the number of trees and of concurrent
+/// modifications.
 fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let folder = fs::canonicalize(place.path()).unwrap();
@@ -140,12 +138,12 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let (mut round, changes) = (0, Arc::new(AtomicU64::new(0)));
     while !enough(round) {
         let this = seed.wrapping_add(round);
-        // Never zero, from which this generator does not get away.
+        // The generator's state must not be zero, or it would stay zero.
         let mut random = Random(this.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let tree = grow(this | 1, &folder, "tree", &guarded, false);
         let done = Arc::new(AtomicBool::new(false));
         let mut against = Vec::new();
-        // All of them before anything changes: they are opened by their paths.
+        // Open all directories before any thread starts, because they are opened by path.
         let held: Vec<_> = (0..limits::OPPONENTS).map(|_| held(&tree.top, &mut random)).collect();
         for (opponent, folders) in (0..).zip(held) {
             let guarded = guarded.clone();
@@ -154,7 +152,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
             against.push(std::thread::spawn(move || {
                 let until = Instant::now() + limits::AGAINST;
                 while !done.load(Ordering::Relaxed) && Instant::now() < until {
-                    // One of them does only what a walk is most easily led astray by.
+                    // One opponent only swaps symlinks, which is the modification most likely to misdirect a walk.
                     let done = match opponent {
                         0 => swap(&folders[random.below(folders.len())], &guarded),
                         _ => change(&folders, &guarded, &mut random),
@@ -200,7 +198,7 @@ fn walks_that_somebody_works_against_for_long() {
     println!("{rounds} walks with {changes} changes under them in {:?}, from seed {}", begun.elapsed(), seed());
 }
 
-/// Each four bytes of the engine's are one change of the tree.
+/// Coverage-guided variant, in which every four input bytes select one modification of the tree.
 #[cfg(fuzzing)]
 #[test]
 fn walks_by_what_they_reach() {
@@ -217,7 +215,7 @@ fn walks_by_what_they_reach() {
         let (left, evidence) = walk_once(&top, orders.len() % 2 == 0);
         assert_eq!(left, 0, "{evidence}");
         assert_eq!(look(&guarded), before, "what is outside was touched: {evidence}");
-        // Fails if anything is left.
+        // This fails if anything is left in the tree.
         fs::remove_dir(&top).unwrap();
     });
 }

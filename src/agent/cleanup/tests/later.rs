@@ -1,4 +1,4 @@
-//! Trees that are too large for a return to wait for.
+//! Tests the background deletion of trees that are too large for a return to wait for.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -10,10 +10,10 @@ use super::*;
 use crate::host::trial::skip;
 use crate::supervisor::JobSpec;
 
-/// More than can be deleted at once.
+/// A number of files that is too large to delete during a return.
 const MANY: usize = 200_000;
 
-/// A folder of lease 7 with many files.
+/// Fills the working directory of lease 7 with many files.
 fn littered(bench: &Bench) {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
@@ -25,7 +25,7 @@ fn set_aside(bench: &Bench) -> Vec<PathBuf> {
     fs::read_dir(bench.roots.aside()).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Runs a script as a later job of the worker's; its status.
+/// Runs a script as the worker's next job, and returns its exit code.
 async fn job(bench: &Bench, script: &str) -> i32 {
     let lease = bench.roots.lease(9);
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
@@ -35,7 +35,7 @@ async fn job(bench: &Bench, script: &str) -> i32 {
 
 #[tokio::test]
 async fn many_files_are_out_of_reach_at_once_and_deleted_later() {
-    // Without namespaces jobs see the host's paths. In memory there is room, whatever the disk is like.
+    // Disable namespaces so that jobs see the host's paths. Use a tmpfs, which has free space even if the disk is low.
     let bench = Bench::upgraded(Path::new("/dev/shm"), &["cgroup", "namespaces"], |_| {});
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
@@ -50,7 +50,7 @@ async fn many_files_are_out_of_reach_at_once_and_deleted_later() {
     assert_eq!((status.uid(), status.permissions().mode() & 0o777), (rustix::process::geteuid().as_raw(), 0o700));
     let there = left[0].display();
     assert_eq!(job(&bench, &format!("ls {there} || ls {there}/work || mv {there} . || exit 5")).await, 5);
-    // The next return has nothing to do with them.
+    // The deferred files do not affect the next return.
     let receipt = clean(&bench, 10, &plan(&ALL)).await;
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");
     assert_clean(&bench, &receipt);
@@ -93,7 +93,7 @@ fn deferred_deletion_continues_after_one_workers_error() {
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }
-    // A stray file among the workers has no `aside` to open.
+    // A stray file in `workers` has no `aside` directory to open.
     fs::write(bench.roots.host().state().join("workers/stray"), "").unwrap();
     let leftover = bench.roots.aside().join("8-1");
     fs::create_dir(&leftover).unwrap();

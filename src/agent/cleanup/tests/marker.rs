@@ -1,4 +1,5 @@
-//! What jobs declare of their worker: heard once, from a plain file only, also by the agent after the one that died.
+//! Tests how jobs declare their worker unfit. A declaration is read only from a regular file, and survives an agent
+//! crash.
 
 use std::fs;
 
@@ -9,13 +10,13 @@ use crate::host::trial::ended;
 
 const STOP: [(&str, Kind); 1] = [("stop", Kind::Stop)];
 
-/// A job that did this and has ended.
+/// Runs a script as a job and waits for it to end.
 async fn job(bench: &Bench, epoch: u64, script: &str) {
     let lease = bench.start(epoch, script).await;
     ended(&lease).await;
 }
 
-/// What a run of the whole plan says after a job that did this.
+/// Runs a script as a job, cleans the worker, and returns the declaration in the receipt.
 async fn after(bench: &Bench, epoch: u64, script: &str) -> Declaration {
     job(bench, epoch, script).await;
     let receipt = clean(bench, epoch + 1, &plan(&ALL)).await;
@@ -43,7 +44,7 @@ async fn a_claim_is_heard_though_the_plan_only_stops() {
 #[tokio::test]
 async fn a_claim_outlives_the_folder_until_a_later_job_or_an_operator() {
     let bench = Bench::without(&["cgroup"]);
-    // The run that read it was never heard of: its agent died.
+    // Clean twice, as if the agent had crashed before it reported the first run.
     assert_eq!(after(&bench, 1, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
     assert_eq!(clean(&bench, 3, &plan(&ALL)).await.declared(), Declaration::Broken);
     assert_eq!(after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");

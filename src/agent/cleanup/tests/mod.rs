@@ -1,4 +1,4 @@
-//! Plans carried out on real dirt, and looked at from outside.
+//! Tests that run cleaning plans on real leftovers and inspect the result, and their shared helpers.
 
 mod around;
 mod files;
@@ -31,7 +31,7 @@ const ALL: [(&str, Kind); 5] = [
 ];
 
 fn plan(kinds: &[(&str, Kind)]) -> CleaningPlan {
-    // Ample: what these tests prove is not how fast a busy machine is.
+    // Use a generous timeout, because these tests do not measure speed.
     let timeout = Some(to_wire(Duration::from_secs(60)));
     let step = |(name, kind): &(&str, Kind)| Step {
         name: (*name).to_owned(),
@@ -53,20 +53,21 @@ async fn clean(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningRe
     run(plan, &target, CancellationToken::new()).await.unwrap()
 }
 
-/// The same where no file is left for later, however busy the machine is: as in a pool that bounds the growth of its disks.
+/// Like [`clean`], but never defers deletion, even on a busy machine. It gets this by limiting disk growth, as a pool
+/// can.
 async fn clean_at_once(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
     let mut plan = plan.clone();
     plan.steps[0].baseline = Some(BaselineRules { growth_bytes: Some(u64::MAX), ..BaselineRules::default() });
     clean(bench, run_token, &plan).await
 }
 
-/// Deletes what was left for later.
+/// Deletes the files that cleaning has deferred.
 fn deleted(bench: &Bench) {
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
     super::later::delete(bench.roots.host(), &control, |walker| walker).unwrap();
 }
 
-/// Every step done and observed; then the worker's folders are looked at, too.
+/// Asserts that every step succeeded and that the worker's directories and cgroups are empty.
 #[track_caller]
 fn assert_clean(bench: &Bench, receipt: &CleaningReceipt) {
     for step in &receipt.steps {
@@ -84,26 +85,26 @@ fn step<'a>(receipt: &'a CleaningReceipt, name: &str) -> &'a StepResult {
     receipt.steps.iter().find(|step| step.name == name).unwrap()
 }
 
-/// Carries out a whole plan.
+/// Runs a plan with the process, mount and file steps.
 pub(crate) async fn whole_in_a_test(roots: &Roots, token: u64) -> CleaningReceipt {
     whole_with_folders_in_a_test(roots, token, Vec::new()).await
 }
 
-/// Carries out a whole plan with these further folders.
+/// Runs a plan with the process, mount and file steps, and these extra directories.
 pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, folders: Vec<String>) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
     let plan = CleaningPlan { folders, ..plan(&ALL) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
-    // As an agent does after it. What cannot be deleted is the next run's to report.
+    // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
     let _ = super::later::delete(roots.host(), &control, |walker| walker);
     receipt
 }
 
-/// Ends everything of a worker, whatever its token.
+/// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
 pub(crate) fn end_all_in_a_test(roots: &Roots) {
     let scope = crate::processes::Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
-    // Where processes come and go without end, as beside other tests, it may take many looks until one proves something.
+    // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
     let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
     let mut tally = crate::processes::Tally::default();
     let ended = crate::processes::stop(&scope, Duration::ZERO, &control, &mut tally)

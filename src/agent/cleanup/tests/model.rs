@@ -1,10 +1,8 @@
-//! The walker against a reference, on random trees of everything that a job can make.
+//! Compares the walker with a reference implementation on random trees.
 //!
-//! The same seed makes the same tree twice. One is emptied by the walker, the other by a reference that has no opponents
-//! and therefore may be simple: it goes by paths. Mount points stay in both, since neither may cross them,
-//! and with them the folders on the way. What is left must be the same, and so must the counts.
-//!
-//! Never here: trees that change while they are emptied; see `files`.
+//! Each seed generates the same tree twice. The walker empties one copy. A simple path-based reference empties the
+//! other, which is safe because nothing modifies these trees concurrently. Neither may cross a mount, so mount points
+//! and their parents remain. The remaining entries and the counts must be equal.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,17 +19,17 @@ use super::*;
 use crate::host::trial::skip;
 
 mod limits {
-    /// Trees per way of resolving names.
+    /// The number of trees tested, each with and without `openat2`.
     pub(super) const TREES: u64 = 150;
-    /// Entries of a tree, in all.
+    /// The upper bound for the random number of entries in a tree.
     pub(super) const ENTRIES: usize = 120;
-    /// Mount points of a tree.
+    /// The maximum number of mount points in a tree.
     pub(super) const MOUNTS: usize = 3;
-    /// Levels of a chain: more than the walker holds open.
+    /// The depth of a chain of nested directories. It exceeds the number that the walker keeps open.
     pub(super) const CHAIN: usize = 50;
 }
 
-/// xorshift64*: the same seed makes the same tree everywhere.
+/// An xorshift64* generator, which gives the same sequence for a seed on every platform.
 pub(super) struct Random(pub(super) u64);
 
 impl Random {
@@ -43,7 +41,7 @@ impl Random {
         usize::try_from(drawn).expect("31 bits") % bound
     }
 
-    /// Bytes that a name may have, short ones and the longest.
+    /// Returns a unique file name with unusual bytes. Most are short, and some are close to the maximum length.
     fn name(&mut self, number: usize) -> OsString {
         let length = if self.below(10) == 0 { 240 } else { self.below(6) };
         let mut bytes: Vec<u8> =
@@ -53,7 +51,7 @@ impl Random {
     }
 }
 
-/// A tree, and what has to be taken back of it.
+/// A generated tree. Dropping it removes its mounts and restores its permissions.
 pub(super) struct Tree {
     pub(super) top: PathBuf,
     mounts: Vec<PathBuf>,
@@ -69,7 +67,7 @@ impl Drop for Tree {
     }
 }
 
-/// Makes the tree of a seed in a new folder.
+/// Generates the tree for a seed in a new directory.
 pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_mount: bool) -> Tree {
     let mut random = Random(seed);
     let mut tree = Tree { top: place.join(name), mounts: Vec::new(), made: 0 };
@@ -88,13 +86,13 @@ pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_moun
             4 => fs::hard_link(guarded.join("file"), &path).unwrap(),
             5 => rustix::fs::mkfifoat(CWD, &path, Mode::RUSR).unwrap(),
             6 => {
-                // The address of a socket is shorter than a path may be.
+                // Binding fails if the path is too long for a socket address.
                 if UnixListener::bind(&path).is_err() {
                     fs::write(&path, "x").unwrap();
                 }
             }
             7 => {
-                // A whiteout, which needs no right; where it does, a file.
+                // Create a whiteout device, which usually needs no privileges. Fall back to a regular file.
                 if rustix::fs::mknodat(CWD, &path, FileType::CharacterDevice, Mode::RUSR, 0).is_err() {
                     fs::write(&path, "x").unwrap();
                 }
@@ -112,7 +110,7 @@ pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_moun
             }
         }
     }
-    // Innermost first, since nothing is reached through a closed one.
+    // Restrict the innermost directories first, because they become unreachable once their parent is restricted.
     for (path, mode) in closed.iter().rev() {
         fs::set_permissions(path, fs::Permissions::from_mode(*mode)).unwrap();
         if random.below(4) == 0 {
@@ -122,10 +120,10 @@ pub(super) fn grow(seed: u64, place: &Path, name: &str, guarded: &Path, may_moun
     tree
 }
 
-/// Folders in one another, the innermost of which others may go into.
+/// Creates a chain of nested directories, and makes the innermost one a candidate parent for later entries.
 fn chain(tree: &mut Tree, folders: &mut Vec<PathBuf>, mut path: PathBuf) {
     fs::create_dir(&path).unwrap();
-    // A path of a chain in a chain in a chain would be too long for those who go by paths.
+    // Limit the nesting of chains, or paths would become too long for the reference implementation.
     if path.as_os_str().len() < 1000 {
         for _ in 0..limits::CHAIN {
             path.push("c");
@@ -136,7 +134,7 @@ fn chain(tree: &mut Tree, folders: &mut Vec<PathBuf>, mut path: PathBuf) {
     folders.push(path);
 }
 
-/// Sets a flag where the filesystem and our rights have it.
+/// Sets an inode flag if the file system and the test's privileges allow it.
 fn flag(path: &Path, flag: IFlags) {
     if let Ok(file) = rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())
         && let Ok(flags) = rustix::fs::ioctl_getflags(&file)
@@ -145,7 +143,8 @@ fn flag(path: &Path, flag: IFlags) {
     }
 }
 
-/// Takes flags and modes away, so that the reference can go by paths. Mount points are another's.
+/// Clears immutable flags and restores permissions throughout a tree, so that it can be traversed by path. Skips mount
+/// points.
 fn open_up(folder: &Path, mounts: &[PathBuf]) {
     let Ok(file) = rustix::fs::open(folder, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty()) else { return };
     if let Ok(flags) = rustix::fs::ioctl_getflags(&file) {
@@ -160,7 +159,8 @@ fn open_up(folder: &Path, mounts: &[PathBuf]) {
     }
 }
 
-/// The reference: what can be removed is, but for mount points and the folders on the way to them. Says how many went.
+/// The reference implementation. Removes everything except mount points and their parents, and returns the number of
+/// entries removed.
 fn remove(folder: &Path, mounts: &[PathBuf]) -> u64 {
     let mut gone = 0;
     for entry in fs::read_dir(folder).unwrap() {
@@ -179,7 +179,7 @@ fn remove(folder: &Path, mounts: &[PathBuf]) -> u64 {
     gone
 }
 
-/// Every path that is left, relative to the top; mount points are not looked into.
+/// Collects every remaining path, relative to the top of the tree. Does not descend into mount points.
 fn left(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -193,7 +193,7 @@ fn left(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) {
 #[test]
 fn the_walker_leaves_what_a_reference_leaves() {
     let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    // As the kernel names it: what is mounted is compared by name.
+    // Canonicalize the path, because mount points are compared by path.
     let folder = fs::canonicalize(place.path()).unwrap();
     let guarded = folder.join("guarded");
     fs::create_dir(&guarded).unwrap();
@@ -237,13 +237,13 @@ fn the_walker_leaves_what_a_reference_leaves() {
     assert!(!may_mount || kept > 500, "mounts kept {kept} entries");
 }
 
-/// A process that fills a folder again faster than it is emptied, for a while. Which is faster is up to the machine: one
-/// round in which the process was is enough.
+/// The walker must outlast a process that keeps refilling a directory for a while. Who wins each race depends on the
+/// machine, so the test runs many rounds.
 #[test]
 fn who_fills_a_folder_again_is_outlived() {
-    /// Rounds at least, and how often a folder must have been filled under a walk in all of them.
+    /// The minimum number of rounds, and the minimum total number of refills during walks.
     const ENOUGH: (usize, u64) = (60, 20);
-    // How often the filling thread runs at the right moment is the machine's to say.
+    // The number of rounds needed depends on scheduling, so allow plenty of time.
     let (begun, patience) = (std::time::Instant::now(), Duration::from_secs(60));
     let (mut round, mut filled) = (0, 0);
     while (round < ENOUGH.0 || filled < ENOUGH.1) && begun.elapsed() < patience {
@@ -255,7 +255,7 @@ fn who_fills_a_folder_again_is_outlived() {
         let filling = std::thread::spawn(move || {
             let until = std::time::Instant::now() + Duration::from_millis(30);
             rustix::fs::mkdirat(&folder, "d", Mode::RWXU).unwrap();
-            // It is at work when the walk begins, and what it filled before does not count.
+            // Start the walk only when this thread is running. The first `mkdirat` does not count as a refill.
             sender.send(()).unwrap();
             let mut filled = 0_u64;
             while std::time::Instant::now() < until {

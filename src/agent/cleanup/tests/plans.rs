@@ -1,4 +1,4 @@
-//! Plans as data: order, skipping, hooks, time, cancellation, repetition.
+//! Tests how cleaning plans are run: step order, skipping, hooks, timeouts, cancellation and retries.
 
 use std::fs;
 use std::time::Instant;
@@ -152,7 +152,7 @@ async fn a_cancelled_walk_has_ended_and_is_done_again() {
         std::thread::yield_now();
         assert_eq!(entries(bench.roots.aside()), before, "no walk goes on");
     }
-    // The next run, of the next token, finds the rest.
+    // The next cleaning run deletes the remaining files.
     let receipt = clean(&bench, 9, &plan(&ALL)).await;
     assert_clean(&bench, &receipt);
 }

@@ -1,4 +1,4 @@
-//! Processes that do not want to end.
+//! Tests the cleanup of processes that resist being stopped.
 
 use super::*;
 use crate::host::trial::{ended, lives, pid_in, skip, sleeper_in, until};
@@ -100,7 +100,7 @@ async fn one_that_left_its_group_and_tree_is_a_stray() {
     if std::fs::write(base.join("cgroup.procs"), daemon.to_string()).is_err() {
         return skip("processes cannot be moved out of a group");
     }
-    // Without its supervisor nothing ties the daemon to the lease but its mark.
+    // Once the supervisor is dead, only the daemon's environment mark ties it to the lease.
     let supervisor = supervisor::supervisor_record(&lease).unwrap().unwrap().supervisor;
     process::signal(supervisor, rustix::process::Signal::KILL, true).unwrap();
     until("the supervisor's end", || !process::is_alive(supervisor)).await;
@@ -112,15 +112,16 @@ async fn one_that_left_its_group_and_tree_is_a_stray() {
     assert!(strays.removed == 1 && strays.evidence.contains("stray-by-mark=1"), "{strays:?}");
 }
 
-/// Waits until an orphan has gone elsewhere: to a killed supervisor it belongs until the last thread of that has ended.
+/// Waits until an orphan has been reparented. It stays the child of a killed supervisor until the supervisor's last
+/// thread has exited.
 async fn left_by(supervisor: process::Id, orphan: process::Pid) {
     let is_left = || matches!(process::read(orphan), Ok(Some(process)) if process.parent != supervisor.pid);
     until("the last of the supervisor", is_left).await;
 }
 
-/// Kills a job and its supervisor. What the job has daemonized is an orphan then.
+/// Kills a job and its supervisor, so that the job's daemon becomes an orphan.
 async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
-    // The job may be quicker than its supervisor's record of it.
+    // The job may start before its supervisor has recorded it.
     until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
     let taken = supervisor::supervisor_record(lease).unwrap().unwrap();
     process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
@@ -142,7 +143,7 @@ async fn one_without_a_mark_is_known_by_its_files() {
     assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "there may be others: {strays:#?}");
 }
 
-/// Whose marks were read once are passed over afterwards; a later job's processes are not among them.
+/// Scans skip processes whose environment they have already read. This must not hide the processes of a later job.
 #[tokio::test]
 async fn a_mark_is_found_after_runs_that_found_none() {
     let bench = Bench::plain(&["cgroup"]);
@@ -160,7 +161,8 @@ async fn a_mark_is_found_after_runs_that_found_none() {
     assert!(step(&receipt, "strays").evidence.contains("stray-by-mark=1"), "{receipt:#?}");
 }
 
-/// The orphans of a killed supervisor went elsewhere: this process adopts none, as an agent that was started anew.
+/// The orphans of a killed supervisor cannot be identified, because this process does not adopt them, just like a
+/// restarted agent.
 #[tokio::test]
 async fn who_may_have_been_left_by_a_killed_supervisor_is_never_said_to_be_nobody() {
     let bench = Bench::plain(&["cgroup"]);
@@ -169,7 +171,7 @@ async fn who_may_have_been_left_by_a_killed_supervisor_is_never_said_to_be_nobod
     let lease = bench.start(7, &script).await;
     let orphan = sleeper_in(&pid).await;
     let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
-    // Until its shell has ended it is one of the job's tree, which is ended.
+    // Wait for its shell to exit. Until then it is in the job's process tree and would be killed normally.
     let is_orphan = || matches!(process::read(orphan), Ok(Some(process)) if process.parent == taken.supervisor.pid);
     until("the end of its shell", is_orphan).await;
     process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
@@ -184,12 +186,13 @@ async fn who_may_have_been_left_by_a_killed_supervisor_is_never_said_to_be_nobod
         assert!(lives(orphan), "else this shows nothing");
     }
     process::kill_pid(orphan);
-    // What an operator does who has looked.
+    // Remove the lease directory, as an operator would after inspecting the worker.
     std::fs::remove_dir_all(lease.folder()).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
 }
 
-/// A supervisor that had ended by itself, and one that the agent had to end, left no process.
+/// A supervisor that exited normally, or that the agent itself had to kill, is not reported as having left unknown
+/// processes.
 #[tokio::test]
 async fn a_supervisor_that_had_nobody_left_was_not_killed() {
     let bench = Bench::plain(&["cgroup"]);
@@ -203,8 +206,8 @@ async fn a_supervisor_that_had_nobody_left_was_not_killed() {
     assert_clean(&bench, &clean(&bench, 10, &plan(&ALL)).await);
 }
 
-/// Nothing is forbidden a lease whose folder is locked. Who has the lock may be a job, or a supervisor that was stopped while it
-/// took one on: of that one there is no record yet.
+/// A lease cannot be closed to new commands while its directory is locked. The lock holder may be a job, or a
+/// supervisor that was suspended before it recorded its job.
 #[tokio::test]
 async fn who_keeps_the_leases_folder_locked_is_ended() {
     let bench = Bench::plain(&["cgroup"]);
@@ -231,7 +234,7 @@ async fn somebody_who_was_there_before_is_not_touched() {
     let bench = Bench::without(&[]);
     let mut shell = std::process::Command::new("sh").stdin(std::process::Stdio::piped()).spawn().unwrap();
     let pid = i32::try_from(shell.id()).unwrap();
-    // The lease must be younger by at least one clock tick.
+    // The lease must start at least one clock tick after the bystander.
     let before = process::read(pid).unwrap().unwrap().id.start;
     until("a later tick", || {
         let mut probe = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
@@ -241,7 +244,7 @@ async fn somebody_who_was_there_before_is_not_touched() {
         start > before
     })
     .await;
-    // The second time it is known from the first.
+    // In the second iteration, the bystander is already known from the first.
     for epoch in [7, 9] {
         let lease = bench.start(epoch, "true").await;
         writeln!(shell.stdin.as_mut().unwrap(), "cd {}", lease.work().display()).unwrap();
@@ -282,7 +285,7 @@ async fn a_newer_lease_is_not_touched() {
     assert!(matches!(supervisor::execution_state(&new).unwrap(), supervisor::ExecutionState::Running { .. }));
 }
 
-/// A chain of shells, each of which starts the next and ends, so that none lives for longer than a millisecond or two.
+/// A script in which each shell forks the next and exits, so that no process lives longer than a millisecond or two.
 const HOPS: &str = r#"f() { [ -e "$OUT/end" ] || { echo >> "$OUT/hops"; f & }; }; f"#;
 
 #[tokio::test]
@@ -293,7 +296,7 @@ async fn a_chain_of_forks_is_ended_or_said_to_be_left() {
     let taken = supervisor::supervisor_record(&lease).unwrap().unwrap();
     let count = || std::fs::metadata(&hops).map_or(0, |file| file.len());
     until("the chain", || count() > 100).await;
-    // Without its supervisor the chain is a child of init, and only its mark ties it to the lease.
+    // Once the supervisor is dead, the chain is reparented to init, and only its environment mark ties it to the lease.
     process::signal(taken.supervisor, rustix::process::Signal::KILL, true).unwrap();
     until("the supervisor's end", || !process::is_alive(taken.supervisor)).await;
     let mut plan = plan(&ALL);

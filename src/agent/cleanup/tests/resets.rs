@@ -1,4 +1,4 @@
-//! Hooks by their places, and resets by commands and webhooks.
+//! Tests the order of hooks, and resets by command and by webhook.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -11,7 +11,7 @@ use crate::host::trial::pid_in;
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Stop, strays, mounts, and a reset in place of wiping.
+/// Returns a plan with the `stop`, `strays` and `mounts` steps, followed by this reset instead of file deletion.
 fn resetting(reset: Step) -> CleaningPlan {
     let mut plan = plan(&ALL[..3]);
     plan.steps.push(Step { name: "reset".to_owned(), kind: Kind::Reset.into(), ..reset });
@@ -44,7 +44,7 @@ async fn a_reset_by_command_takes_the_place_of_wiping() {
         let receipt = clean(&bench, 8, &resetting(reset.clone())).await;
         assert_clean(&bench, &receipt);
         assert!(!vm.exists() && step(&receipt, "reset").evidence.contains("reverted after 7"), "{receipt:#?}");
-        // There is nothing to revert any more, so that this one fails.
+        // There is nothing left to revert, so the reset command fails this time.
         bench.start(9, "echo x > file").await;
         let receipt = clean(&bench, 10, &resetting(reset)).await;
         let reset = step(&receipt, "reset");
@@ -67,10 +67,11 @@ async fn what_a_reset_did_not_revert_is_residue() {
     assert!(last.outcome() == Outcome::Failed && last.evidence.contains("further dirt"), "{last:#?}");
 }
 
-/// What was said to a server, and the streams that it has not answered.
+/// A fake webhook server's thread. It returns the requests that it received and the connections that it left hanging.
 type Served = std::thread::JoinHandle<(Vec<String>, Vec<TcpStream>)>;
 
-/// Answers one request after the other with these, and gives what each had said; an empty answer is none at all.
+/// Starts a server that sends these responses in order, and returns its URL and thread. An empty response leaves the
+/// request hanging.
 fn server(answers: &'static [&'static str]) -> (String, Served) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/vm/revert?x=1", listener.local_addr().unwrap());
@@ -92,7 +93,7 @@ fn server(answers: &'static [&'static str]) -> (String, Served) {
             said.push(head + &String::from_utf8(body).unwrap());
             let mut stream = reader.into_inner();
             stream.write_all(answer.as_bytes()).unwrap();
-            // Closed, it would be an answer. It stays open until the server is joined.
+            // Keep the connection open until the thread is joined, because closing it would end the request.
             hanging.extend(answer.is_empty().then_some(stream));
         }
         (said, hanging)

@@ -1,9 +1,7 @@
-//! How fast the walker is, against `rm -rf` on the same tree in the same run.
+//! Benchmarks the walker against `rm -rf` on identical trees.
 //!
-//! Both take turns at going first, and what counts is the median of their ratios: the machine may be busy. What was
-//! written is on disk before either begins, so that neither pays for the writing.
-//!
-//! Never here: whether what it does is right.
+//! The two take turns going first, and the result is the median ratio, which tolerates a busy machine. Each tree is
+//! synced to disk before it is deleted, so that neither pays for writing it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,13 +12,13 @@ use rustix::fs::{Mode, OFlags};
 use super::*;
 
 mod limits {
-    /// Rounds with an even share of who goes first.
+    /// The number of rounds. It is even, so that each side goes first equally often.
     pub(super) const ROUNDS: usize = 4;
-    /// Slower than `rm -rf` by so much at most, in per cent.
+    /// The maximum acceptable time for the walker, as a percentage of the time of `rm -rf`.
     pub(super) const AIM: u128 = 120;
 }
 
-/// A tree of this many folders with this many files each, on disk.
+/// Creates `directories` directories with `files` files each, and syncs them to disk.
 fn plant(place: &Path, name: &str, folders: usize, files: usize) -> PathBuf {
     let top = place.join(name);
     for outer in 0..folders {
@@ -49,7 +47,7 @@ fn removed(top: &Path) -> u128 {
     begun.elapsed().as_micros()
 }
 
-/// The walker's time in per cent of `rm -rf`'s: the median of the rounds.
+/// Returns the walker's median time as a percentage of the time of `rm -rf`.
 fn compared(place: &Path, folders: usize, files: usize) -> u128 {
     let mut ratios = Vec::new();
     for round in 0..limits::ROUNDS {
@@ -70,7 +68,7 @@ fn compared(place: &Path, folders: usize, files: usize) -> u128 {
     (ratios[middle - 1] + ratios[middle]) / 2
 }
 
-/// A hundred thousand files in a hundred folders, and in one.
+/// Benchmarks 100,000 files, first spread over 100 directories and then in a single one.
 fn compare(place: &Path) {
     let place = tempfile::tempdir_in(place).unwrap();
     let mut slow = Vec::new();
@@ -90,7 +88,7 @@ fn a_hundred_thousand_files_in_memory_against_rm() {
     compare(Path::new("/dev/shm"));
 }
 
-/// `REMUDA_SPEED_FOLDER` names a folder on the disk that is to be measured.
+/// Set `REMUDA_SPEED_FOLDER` to a directory on the disk to measure.
 #[test]
 #[ignore = "a measurement, for a release build on an idle machine; `make speed`"]
 fn a_hundred_thousand_files_on_disk_against_rm() {

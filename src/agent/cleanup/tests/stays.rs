@@ -1,4 +1,4 @@
-//! Folders that stay, and what a job made of them.
+//! Tests that directories that outlive a job are restored after the job has changed them.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -9,10 +9,10 @@ use rustix::fs::{IFlags, Mode, OFlags};
 use super::*;
 use crate::supervisor;
 
-/// What a job does with its further folder.
+/// A function that damages the extra directory, as a job could.
 type Spoil = fn(&Path, &Path);
 
-/// A bench whose pool has a further folder, with a mode of its own.
+/// Returns a fixture, an extra directory with a non-default mode, and a plan that empties it.
 fn bench() -> (Bench, PathBuf, CleaningPlan) {
     let bench = Bench::without(&["cgroup"]);
     let cache = bench.outside.join("cache");
@@ -80,7 +80,7 @@ async fn a_flag_on_an_empty_further_folder_goes() {
     assert!(!flags().unwrap().contains(IFlags::IMMUTABLE));
 }
 
-/// A list of who has access: the owner, user 4242, the group, and all others, as linux/posix_acl_xattr.h has it.
+/// Returns a POSIX ACL for the owner, user 4242, the group and others, in the format of linux/posix_acl_xattr.h.
 fn access_list() -> Vec<u8> {
     let entries = [(0x01, 7, u32::MAX), (0x02, 7, 4242), (0x04, 0, u32::MAX), (0x10, 7, u32::MAX), (0x20, 0, u32::MAX)];
     let bytes = |(tag, rights, id): (u16, u16, u32)| {
@@ -138,11 +138,11 @@ async fn the_agents_own_folders_are_what_they_were() {
     assert_eq!(folders.iter().map(|folder| mode(folder)).collect::<Vec<_>>(), before);
 }
 
-/// What nothing can be noted of is left as it is.
+/// Before the first job there is no recorded state to restore, so the directory is left alone.
 #[tokio::test]
 async fn without_a_job_nothing_is_set_right() {
     let (bench, cache, plan) = bench();
-    // A pool whose folder its operator has not made yet is none the worse for it.
+    // It is not an error if the operator has not created the pool's directory yet.
     fs::remove_dir(&cache).unwrap();
     assert_clean(&bench, &clean(&bench, 1, &plan).await);
     assert!(!cache.exists());

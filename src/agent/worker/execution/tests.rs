@@ -1,4 +1,4 @@
-//! Executions with real supervisors, on a whole agent against a registry made for the test.
+//! Tests the execution service with real supervisors, a complete agent and the fake registry.
 
 use std::pin::pin;
 
@@ -34,7 +34,7 @@ fn attach(epoch: u64, stdout_offset: u64, stderr_offset: u64) -> AttachExecution
     AttachExecutionRequest { lease: proof(epoch), stdout_offset, stderr_offset, execution: None }
 }
 
-/// The typed reason of an error of domain `remuda`.
+/// Returns an error's reason, after checking that it has the `remuda` domain and an outcome.
 fn reason(status: &Status) -> String {
     let info = status.get_details_error_info().unwrap_or_else(|| panic!("no ErrorInfo: {status:?}"));
     assert_eq!(info.domain, "remuda");
@@ -42,7 +42,7 @@ fn reason(status: &Status) -> String {
     info.reason
 }
 
-/// All output and the exit status.
+/// Attaches to a command and returns its standard output, standard error and exit status.
 async fn attached(client: &mut Client, request: AttachExecutionRequest) -> (String, String, ExitStatus) {
     let mut stream = client.attach_execution(request).await.unwrap().into_inner();
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
@@ -59,7 +59,7 @@ async fn attached(client: &mut Client, request: AttachExecutionRequest) -> (Stri
     panic!("an attachment ends with the exit status");
 }
 
-/// An agent with one worker under a lease.
+/// Starts an agent with one leased worker. Returns the rig, the agent, a client and the lease's epoch.
 async fn leased() -> (Rig, HostAgent, Client, u64) {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
@@ -75,7 +75,7 @@ async fn a_job_runs_once_and_tells_its_output_and_its_end() {
     assert!(!client.execute(job.clone()).await.unwrap().into_inner().attached);
     let (stdout, stderr, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), stderr.as_str(), exit.code, exit.signal), ("out\njob-1\n", "err\n", 7, 0));
-    // The same again attaches; another is refused; from an offset on only the rest is sent.
+    // Repeating the request attaches, a different command is refused, and attaching at an offset returns only the rest.
     assert!(client.execute(job).await.unwrap().into_inner().attached);
     let another = client.execute(shell(epoch, "echo other")).await.unwrap_err();
     assert_eq!(reason(&another), "EXECUTION_EXISTS");
@@ -130,7 +130,7 @@ async fn so_much_output_is_kept_as_the_settings_say() {
     attached(&mut client, attach(epoch, 0, 0)).await;
     let (stdout, _, _) = attached(&mut client, attach(epoch, 0, 0)).await;
     let kept = u64::try_from(stdout.len()).unwrap();
-    // What was in the job's pipe at its end comes on top.
+    // The output that was still in the job's pipe when it ended may exceed the limit.
     assert!(kept <= keep + (64 << 10) && kept >= keep / 2 && stdout.ends_with("end\n"), "{kept} bytes are kept");
     let stands = client
         .get_execution(GetExecutionRequest { lease: proof(epoch), ..Default::default() })
@@ -297,7 +297,7 @@ async fn who_does_not_hold_the_lease_is_refused_with_a_reason() {
         let status = client.execute(request).await.unwrap_err();
         assert_eq!((status.code(), reason(&status).as_str()), (code, expected));
     }
-    // The other calls prove their caller too.
+    // The other calls check the secret too.
     let status = client.attach_execution(AttachExecutionRequest { lease: Some(wrong.clone()), ..attach(epoch, 0, 0) });
     assert_eq!(reason(&status.await.unwrap_err()), "WRONG_SECRET");
     let status =
@@ -335,9 +335,9 @@ async fn an_epoch_that_the_watch_never_shows_is_read_from_the_registry() {
     client.execute(shell(epoch, "true")).await.unwrap();
     let future = LeaseProof { granted_revision: 1, ..proof(epoch + 50).unwrap() };
     let asked = ExecuteRequest { lease: Some(future), ..shell(epoch, "true") };
-    // The registry knows of no such lease: the caller is wrong.
+    // The registry has no such lease, so the caller's epoch is stale.
     assert_eq!(reason(&client.execute(asked.clone()).await.unwrap_err()), "STALE_LEASE");
-    // It knows of it: this agent is behind, and says so.
+    // The registry has the lease, so the agent reports that its watch is behind.
     let lease = v1::Lease { worker: W1.into(), epoch: epoch + 50, ..Default::default() };
     rig.registry.change(|memory| memory.leases.insert(W1.into(), lease));
     let status = client.execute(asked).await.unwrap_err();
@@ -434,14 +434,14 @@ async fn a_job_whose_folder_is_gone_is_told_as_lost_and_not_started_again() {
     client.execute(shell(epoch, "true")).await.unwrap();
     attached(&mut client, attach(epoch, 0, 0)).await;
     agent.stop().await;
-    // At once: the supervisor outlives the job for a moment, and may still write there.
+    // Rename the directory instead of deleting it, because the supervisor may still be writing to it.
     std::fs::rename(rig.home.path().join("state/workers"), rig.home.path().join("gone")).unwrap();
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let job = rig.registry.memory.lock().opens.last().unwrap().workers[0].job();
     assert_eq!(job, v1::session_worker::Job::Lost);
     let mut client = agent.executions().await;
-    // Before the registry has marked it, and after.
+    // The request fails both before and after the registry marks the lease as interrupted.
     assert_eq!(reason(&client.execute(shell(epoch, "true")).await.unwrap_err()), "INTERRUPTED");
     rig.registry.change(|memory| {
         memory.assignments.get_mut(W1).unwrap().lease.as_mut().unwrap().interrupted = true;

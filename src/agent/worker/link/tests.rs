@@ -1,4 +1,4 @@
-//! Which errors are refusals, and reports over streams.
+//! Tests how the link classifies and retries errors, and how it streams reports.
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,4 @@
-//! Sessions against a registry made for the test.
+//! Tests the agent's sessions against the fake registry.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ async fn an_assignment_is_run_reported_and_answered() {
     let run = rig.registry.assign(W1);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the report", |memory| memory.reports.iter().any(|report| report.worker == W1)).await;
-    // The open replaced the run that was open before it.
+    // Opening the session replaced the run that was assigned before it.
     rig.registry.until("accepted", |memory| memory.accepted == [run + 1]).await;
     eventually("idle", || !agent.workers.cleaning()).await;
     agent.stop().await;
@@ -52,7 +52,7 @@ async fn a_report_whose_answer_was_lost_is_sent_again_and_is_the_same() {
     rig.cleaner.hold(true);
     let run = rig.registry.assign(W1);
     eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
-    // The watch lags, so that only the answer can end the reporting.
+    // Stall the watch, so that only a response can end the retries.
     rig.lag(true);
     rig.cleaner.hold(false);
     rig.registry.until("three reports", |memory| memory.reports.len() == 3).await;
@@ -74,7 +74,7 @@ async fn a_session_that_ended_is_followed_by_a_new_one_that_redoes_its_runs() {
     let old = rig.registry.assign(W1);
     eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
     rig.registry.end_session();
-    // The replacing run starts only when the replaced one is joined.
+    // The new run starts only after the replaced one has stopped.
     eventually("replaced", || rig.cleaner.in_progress() == [(W1.to_owned(), old + 1)]).await;
     rig.cleaner.hold(false);
     rig.registry.until("accepted", |memory| memory.accepted == [old + 1]).await;
@@ -186,7 +186,7 @@ async fn a_refused_registration_is_tried_again_and_the_others_are_served_meanwhi
     rig.registry.change(|memory| memory.refuses.push(W2.into()));
     let agent = rig.start(&["w-1", "w-2"], 2);
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
-    // Each try opens a session, which replaces a run that is not reported yet by one with a higher token.
+    // Each retry opens a new session, which replaces any unreported run with one that has a higher token.
     let run = rig.registry.assign(W1);
     rig.registry.until("the other's run", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
     rig.registry.change(|memory| memory.refuses.clear());
@@ -207,7 +207,7 @@ async fn a_restarted_agent_ignores_what_a_lagging_replica_still_shows() {
 
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("live again", |memory| memory.opens.len() == 2).await;
-    // The worker is Busy again, but what is shown is the run from before, at a revision that looks new.
+    // Simulate a replica that delivers the old run again, at a revision that looks new.
     let old = shown_run(run);
     rig.registry.change(|memory| memory.assignments.insert(W1.into(), old));
     let beats = rig.registry.memory.lock().heartbeats.len();
@@ -256,7 +256,7 @@ async fn a_report_of_an_ended_session_has_no_effect_and_is_given_up() {
     rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(W1);
     eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), old)]).await;
-    // The run ends while nothing is answered; the session ends before its report arrives.
+    // The run ends while the replica is unresponsive, and the session ends before the report arrives.
     rig.replicas[0].faults.silent.store(true, Ordering::SeqCst);
     rig.cleaner.hold(false);
     eventually("finished", || rig.cleaner.finished() == [(W1.to_owned(), old)]).await;
@@ -276,7 +276,7 @@ async fn a_worker_retired_for_good_is_acknowledged_and_not_registered_again() {
     let acknowledged = |memory: &crate::fake::ClusterState| memory.heartbeats.last().is_some_and(|beat| beat.retired == [W1]);
     rig.registry.until("the acknowledgement", acknowledged).await;
     agent.stop().await;
-    // The next process remembers, and goes on acknowledging.
+    // A restarted agent remembers the retirement and keeps acknowledging it.
     rig.registry.change(|memory| memory.heartbeats.clear());
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the acknowledgement again", acknowledged).await;
@@ -298,7 +298,7 @@ async fn a_worker_retired_while_the_agent_was_away_is_learned_of_and_not_tried_a
     agent.stop().await;
 }
 
-/// A disk of the test's own for the workers' records.
+/// Mounts a small tmpfs for the workers' records and returns its path, or `None` if mounting is not permitted.
 fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
     let facts = rig.home.path().join("facts");
     std::fs::create_dir(&facts).unwrap();
@@ -309,7 +309,7 @@ fn records_apart(rig: &Rig) -> Option<std::path::PathBuf> {
     mounted.is_ok().then_some(facts)
 }
 
-/// As on a file system that copies on write, once a job has filled it.
+/// Simulates a copy-on-write file system that a job has filled, so that the worker's record cannot be rewritten.
 #[tokio::test]
 async fn a_run_does_not_wait_for_the_room_that_it_makes() {
     let rig = Rig::new(1).await;
@@ -333,7 +333,7 @@ async fn a_run_does_not_wait_for_the_room_that_it_makes() {
     rustix::mount::unmount(&facts, UnmountFlags::DETACH).unwrap();
 }
 
-/// The report says that the disk is read-only. Without one the worker would only be late.
+/// The report is how the registry learns that the disk is read-only. Without it, the worker would merely look slow.
 #[tokio::test]
 async fn a_run_on_a_read_only_disk_is_reported() {
     let rig = Rig::new(1).await;

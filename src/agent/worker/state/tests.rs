@@ -1,11 +1,11 @@
-//! Each rule of a worker's state machine, one test each.
+//! Unit tests for the worker state machine, one per rule.
 
 use super::*;
 
 const SESSION: u64 = 7;
 const OPENED_AT: u64 = 100;
 
-/// A machine with a session open.
+/// Returns a state machine with an open session.
 fn fresh() -> WorkerStateMachine {
     let mut machine = WorkerStateMachine::new(Facts::default());
     assert_eq!(open(&mut machine, SESSION, OPENED_AT), []);
@@ -80,7 +80,7 @@ fn ask_for(machine: &mut WorkerStateMachine, epoch: u64, digest: &str) -> JobVer
     }
 }
 
-/// A run brought as far as `Start`.
+/// Assigns a cleaning run and drives it until it has started.
 fn start(machine: &mut WorkerStateMachine, run: u64) {
     clean(machine, run);
     assert_eq!(machine.step(0, Input::SlotGranted { run }), [Action::Start(cleaning_run(run))]);
@@ -121,7 +121,7 @@ fn a_run_not_newer_than_any_seen_is_not_acted_on() {
     start(&mut machine, 10);
     run_ended(&mut machine, 10, true);
     machine.step(0, Input::ReportAnswered { run: 10 });
-    // A lagging follower still shows the run that is finished, and one before it.
+    // A lagging follower delivers the finished run again, and an even older one.
     assert_eq!(clean(&mut machine, 10), []);
     assert_eq!(clean(&mut machine, 9), []);
     assert!(!machine.cleaning());
@@ -131,7 +131,7 @@ fn a_run_not_newer_than_any_seen_is_not_acted_on() {
 fn a_restarted_agent_does_not_act_on_what_it_saw_before() {
     let mut before = fresh();
     start(&mut before, 10);
-    // The process dies; what was persisted is all that is left.
+    // Simulate a crash, after which only the persisted facts remain.
     let mut after = WorkerStateMachine::new(before.facts().clone());
     open(&mut after, SESSION + 1, OPENED_AT + 50);
     let lagging = AssignmentKind::Clean(cleaning_run(10));
@@ -167,7 +167,7 @@ fn a_newer_run_waits_until_the_older_one_has_ended() {
     start(&mut machine, 10);
     assert_eq!(clean(&mut machine, 12), [Action::Persist(Facts { seen: 12, ..seen(12) }), Action::Cancel { run: 10 }]);
     assert_eq!(machine.progress(), None, "the new one is neither queued nor started");
-    // Its walker wakes, and whatever it found is not reported.
+    // The cancelled run ends with a receipt, which must not be reported.
     assert_eq!(run_ended(&mut machine, 10, true), [Action::Queue { run: 12 }]);
     assert_eq!(machine.facts().finished, 0);
 }
@@ -239,7 +239,7 @@ fn a_report_goes_on_until_it_is_answered_or_superseded() {
     let mut machine = fresh();
     start(&mut machine, 10);
     run_ended(&mut machine, 10, true);
-    // The answer was lost, and a watch opened anew still shows the run: one report is enough.
+    // The response was lost, and a reopened watch still shows the run. This must not start a second report.
     assert_eq!(clean(&mut machine, 10), []);
     assert!(machine.cleaning());
     assert_eq!(show(&mut machine, OPENED_AT + 3, 10, AssignmentKind::Idle), [Action::DropReport { run: 10 }]);
@@ -251,7 +251,7 @@ fn idle_at_an_older_token_ends_nothing() {
     let mut machine = fresh();
     start(&mut machine, 10);
     assert_eq!(show(&mut machine, OPENED_AT + 3, 9, AssignmentKind::Idle), []);
-    // At its own token it does: the registry has given the run up.
+    // An idle assignment with the run's own token means that the registry has abandoned the run.
     assert_eq!(show(&mut machine, OPENED_AT + 4, 10, AssignmentKind::Idle), [Action::Cancel { run: 10 }]);
 }
 
@@ -269,7 +269,7 @@ fn progress_is_repeated_until_the_watch_has_shown_it() {
     assert_eq!(machine.progress(), Some((10, RunPhase::Started)));
     show_reported(&mut machine, RunPhase::Started);
     assert_eq!(machine.progress(), None);
-    // A lagging replica does not take it back.
+    // A lagging replica cannot move the reported phase backwards.
     show_reported(&mut machine, RunPhase::Queued);
     assert_eq!(machine.progress(), None);
 }
@@ -303,7 +303,7 @@ fn a_job_is_written_down_before_it_is_admitted_and_begun_only_once() {
     assert_eq!(actions, [Action::Persist(facts), Action::Job { epoch: 10, verdict: JobVerdict::Admitted }]);
     assert_eq!(ask(&mut machine, 10), JobVerdict::Begun);
     assert_eq!(ask_for(&mut machine, 10, "false"), JobVerdict::Another);
-    // Also after a restart.
+    // The job is still recognized after a restart.
     let mut after = WorkerStateMachine::new(machine.facts().clone());
     open(&mut after, SESSION + 1, OPENED_AT + 50);
     let actions = show_in(&mut after, SESSION + 1, OPENED_AT + 50, 10, AssignmentKind::Serve(lease(10)));

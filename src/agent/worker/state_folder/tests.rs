@@ -1,4 +1,4 @@
-//! The state folder alone, on a temporary folder.
+//! Tests the state directory in isolation, using a temporary directory.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -85,7 +85,7 @@ fn a_write_cut_short_leaves_the_old_content() {
     let home = tempfile::tempdir().unwrap();
     let folder = StateFolder::open(home.path()).unwrap();
     folder.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
-    // What a crash between writing aside and renaming leaves behind.
+    // Simulate a crash after the temporary file was partly written and before it was renamed.
     fs::write(home.path().join("facts/w-1.json.new"), b"{\"format\":1,\"po").unwrap();
     assert_eq!(folder.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(5))));
     folder.save_worker("w-1", &WorkerRecord::new("ci", facts(6))).unwrap();
@@ -131,7 +131,7 @@ fn what_was_written_once_can_be_written_again_on_a_full_disk() {
         assert_eq!(folder.next_incarnation(0).unwrap(), seen - 4);
     }
     drop(folder);
-    // An agent that is started again on the full disk finds all it needs.
+    // An agent can restart on the full disk.
     let folder = StateFolder::open(&place.path().join("state")).unwrap();
     assert_eq!(folder.next_incarnation(0).unwrap(), 16);
     drop(folder);
@@ -145,7 +145,7 @@ fn a_copied_folder_names_another_machine_until_it_is_taken_on() {
     let folder = StateFolder::open(&old).unwrap();
     folder.identity().unwrap();
     let copy = |name: &str| {
-        // As `cp -a` does: with the times of what is copied.
+        // Preserve an old modification time, as `cp -a` would.
         fs::create_dir_all(&new).unwrap();
         let (from, to) = (File::open(old.join(name)).unwrap(), File::create(new.join(name)).unwrap());
         fs::copy(old.join(name), new.join(name)).unwrap();

@@ -1,15 +1,16 @@
-//! Input that is written faster than it is read, out of order, after the job's end, and while the agent changes.
+//! Tests input that is written faster than it is read, out of order, after the job has ended, and across an agent
+//! restart.
 
 use super::named::run;
 use super::*;
 use crate::host::trial::{NEVER, until};
 
 const PIECE: u64 = 1 << 20;
-/// What waits for a job that does not read.
+/// The amount of input that is buffered for a job that does not read.
 const BEHIND: u64 = 16 << 20;
-/// More than that.
+/// The total amount of input, which exceeds the buffer.
 const ALL: u64 = 20 << 20;
-/// Reads once it may.
+/// A script that starts reading its input only when the file `go` exists.
 const LATE: &str = "while [ ! -e go ]; do sleep 0.01; done; wc -c";
 
 fn piece(epoch: u64, offset: u64, data: &[u8], end: bool) -> WriteInputRequest {
@@ -20,7 +21,7 @@ async fn written(client: &mut Client, epoch: u64) -> u64 {
     client.write_input(piece(epoch, 0, b"", false)).await.unwrap().into_inner().accepted
 }
 
-/// Waits until as much is kept for the job as there is room for.
+/// Waits until the job's input buffer is full.
 async fn until_full(client: &mut Client, epoch: u64) {
     let filling = async {
         while written(client, epoch).await < BEHIND {
@@ -30,7 +31,8 @@ async fn until_full(client: &mut Client, epoch: u64) {
     tokio::time::timeout(NEVER, filling).await.expect("the writer goes on until there is no room");
 }
 
-/// Writes from here on, until this much was taken or the agent stops; how many calls it took, and how much was taken.
+/// Writes input from offset `taken` until all of it is accepted or the agent stops. Returns the number of calls and of
+/// accepted bytes.
 async fn write_on(mut client: Client, epoch: u64, mut taken: u64) -> (u64, u64) {
     let (data, mut calls) = (vec![b'x'; usize::try_from(PIECE).unwrap()], 0);
     while taken < ALL {
@@ -47,7 +49,7 @@ async fn pieces_may_overtake_each_other() {
     client.execute(ExecuteRequest { input: true, ..shell(epoch, "cat") }).await.unwrap();
     let mut other = client.clone();
     let later = tokio::spawn(async move { other.write_input(piece(epoch, 3, b"def", true)).await });
-    // Made by the first call that writes.
+    // The first call that writes input creates this file.
     let lock = rig.home.path().join(format!("state/workers/ci.w-1/leases/{epoch}/in.lock"));
     until("the later piece", || lock.exists()).await;
     client.write_input(piece(epoch, 0, b"abc", false)).await.unwrap();
@@ -66,7 +68,7 @@ async fn a_caller_far_ahead_of_the_job_waits_and_does_not_repeat_itself() {
     assert_eq!(written(&mut client, epoch).await, BEHIND, "no more is kept");
     run(&mut client, epoch, "go", "touch go").await;
     let (calls, taken) = writing.await.unwrap();
-    // One more for each time that the job was waited for in vain.
+    // Allow a few extra calls for writes that timed out while waiting for the job.
     assert!(taken == ALL && calls < ALL / PIECE + 5, "{calls} calls for {taken} bytes");
     let (stdout, _, exit) = attached(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.trim(), exit.stdin_bytes), (ALL.to_string().as_str(), Some(ALL)));
@@ -85,7 +87,7 @@ async fn an_input_goes_on_at_the_next_agent() {
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
-    // What was sent and not confirmed is sent again.
+    // Resend the last chunk, as a client would if it had not been confirmed.
     let writing = tokio::spawn(write_on(client.clone(), epoch, taken - PIECE));
     run(&mut client, epoch, "go", "touch go").await;
     assert_eq!(writing.await.unwrap().1, ALL);

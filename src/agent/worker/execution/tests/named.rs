@@ -1,4 +1,4 @@
-//! Commands with ids: after and beside each other, at a terminal, and at the end of their lease.
+//! Tests named executions: in sequence, concurrently, on a terminal, and when their lease ends.
 
 use remuda_wire::agent::v1::{NamedExecution, TerminalSize};
 
@@ -17,7 +17,7 @@ fn attach_to(epoch: u64, id: &str) -> AttachExecutionRequest {
     AttachExecutionRequest { execution: named(epoch, id), ..Default::default() }
 }
 
-/// Runs a command to its end; what it printed.
+/// Runs a command to completion, asserts that it succeeded, and returns its standard output.
 pub(super) async fn run(client: &mut Client, epoch: u64, id: &str, text: &str) -> String {
     client.execute(script(epoch, id, text)).await.unwrap();
     let (stdout, stderr, exit) = attached(client, attach_to(epoch, id)).await;
@@ -25,7 +25,7 @@ pub(super) async fn run(client: &mut Client, epoch: u64, id: &str, text: &str) -
     stdout
 }
 
-/// Reads standard output until this text has come.
+/// Reads standard output until it contains `text`.
 async fn read_until(stream: &mut tonic::Streaming<AttachExecutionResponse>, text: &str) {
     let mut printed = Vec::new();
     while !String::from_utf8_lossy(&printed).contains(text) {
@@ -45,11 +45,11 @@ async fn commands_follow_each_other_in_the_same_folders() {
         "job-1\n"
     );
     assert_eq!(run(&mut client, epoch, "two", "cat file $TMPDIR/file; echo 3 > $HOME/file").await, "1\n2\n");
-    // The lease's own command is one of them, whenever it comes.
+    // The lease's main command shares the same directories, even if it starts later.
     client.execute(shell(epoch, "cat file $HOME/file")).await.unwrap();
     assert_eq!(attached(&mut client, attach(epoch, 0, 0)).await.0, "1\n3\n");
     assert_eq!(run(&mut client, epoch, "three", "ls -A").await, "file\n");
-    // The same again attaches; the id means no other command.
+    // Repeating the request attaches, and reusing the ID for a different command is refused.
     assert!(client.execute(script(epoch, "three", "ls -A")).await.unwrap().into_inner().attached);
     let another = client.execute(script(epoch, "three", "ls")).await.unwrap_err();
     assert_eq!(reason(&another), "EXECUTION_EXISTS");
@@ -60,7 +60,7 @@ async fn commands_follow_each_other_in_the_same_folders() {
 async fn one_that_comes_later_sees_those_that_run_and_outlives_them() {
     let (_rig, agent, mut client, epoch) = leased().await;
     let name = format!("sees-{}", std::process::id());
-    // It starts nothing while it waits: each child has its name for a moment.
+    // The script must not fork while it waits, because each child would briefly have the same process name.
     let first = format!("mkfifo go; printf {name} > /proc/$$/comm; echo up; read -r word < go");
     client.execute(shell(epoch, &first)).await.unwrap();
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
@@ -142,7 +142,7 @@ async fn what_is_typed_ends_like_at_any_terminal() {
     let write = WriteInputRequest { execution: named(epoch, "cat"), data, end: true, ..Default::default() };
     client.write_input(write).await.unwrap();
     let (stdout, _, exit) = attached(&mut client, attach_to(epoch, "cat")).await;
-    // Once as the terminal's echo, and once from the program.
+    // The line appears twice: once as the terminal's echo and once from the program.
     assert!(stdout.matches("typed\r\n").count() == 2 && stdout.contains("over"), "{stdout}");
     assert_eq!(exit.code, 0);
     agent.stop().await;
