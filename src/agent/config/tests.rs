@@ -73,7 +73,7 @@ fn containment_is_weaker_only_on_request() {
         assert!(Switches::without(without.iter().copied()).is_ok(), "{word}: capabilities are called so");
     }
     assert!(load(GOOD, &[], &[("containment", "none")]).is_err());
-    assert!(load(GOOD, &[], &[("uids_from", "1000")]).is_err(), "where people are");
+    assert!(load(GOOD, &[], &[("uids_from", "1000")]).is_err(), "overlaps the IDs of regular users");
     assert!(load(GOOD, &[], &[("uids_from", "2147418113")]).is_err(), "past the end");
     assert_eq!(load(GOOD, &[], &[("uids_from", "2147418112")]).unwrap().uids_from, Some(2_147_418_112));
 }
@@ -104,7 +104,7 @@ fn rules_over_several_keys_hold() {
         (GOOD, Some(("listen", "0.0.0.0:1")), "flag: listen: 0.0.0.0:1 is not a loopback address"),
         (GOOD, Some(("listen", "0.0.0.0:1")), "agent.toml: advertise: must be set when"),
         (GOOD, Some(("admin", "10.0.0.1:1")), "flag: admin: 10.0.0.1:1 is not"),
-        (with_env.as_str(), None, "agent.toml:1: env: cannot set TMPDIR: the agent does"),
+        (with_env.as_str(), None, "agent.toml:1: env: cannot set TMPDIR: it is reserved for the agent"),
         (odd.as_str(), None, "agent.toml:14: workers[1].env: must hold pairs of the form"),
     ];
     for (text, flag, expected) in cases {

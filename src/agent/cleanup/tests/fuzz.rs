@@ -8,7 +8,7 @@
 //! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make guided` applies all modifications before
 //! the walk starts.
 
-#![allow(unexpected_cfgs, reason = "`fuzzing` is what fuzzers' builds are known by everywhere")]
+#![allow(unexpected_cfgs, reason = "`fuzzing` is the conventional cfg of fuzzer builds")]
 
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};

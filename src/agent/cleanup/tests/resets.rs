@@ -49,7 +49,7 @@ async fn a_reset_by_command_takes_the_place_of_wiping() {
         let receipt = clean(&bench, 10, &resetting(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == Outcome::Failed && !reset.observed && reset.left == 1, "{reset:#?}");
-        assert!(bench.roots.lease(9).folder().exists(), "who did not reset has not wiped");
+        assert!(bench.roots.lease(9).folder().exists(), "a failed reset must not delete the lease directory");
     }
 }
 
