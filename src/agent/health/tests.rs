@@ -55,7 +55,7 @@ async fn closed_port() -> u32 {
 }
 
 #[tokio::test]
-async fn tcp() {
+async fn tcp_probe_passes_only_if_it_connects() {
     let bench = Bench::without(&[]);
     let tcp = |port| Action::Tcp(TcpProbe { host: String::new(), port });
     assert!(probe(&bench, tcp(server(None).await)).await.passed);
@@ -65,7 +65,7 @@ async fn tcp() {
 }
 
 #[tokio::test]
-async fn http() {
+async fn http_probe_checks_the_status_code() {
     let bench = Bench::without(&[]);
     let http = |port, path: &str| Action::Http(HttpProbe { host: "localhost".into(), port, path: path.into() });
     let cases = [
@@ -128,7 +128,7 @@ async fn the_end_of_a_redirect_counts() {
 }
 
 #[tokio::test]
-async fn grpc() {
+async fn grpc_probe_passes_only_if_serving() {
     let bench = Bench::without(&[]);
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("up", tonic_health::ServingStatus::Serving).await;
@@ -150,7 +150,7 @@ async fn grpc() {
 }
 
 #[tokio::test]
-async fn exec() {
+async fn exec_probe_checks_the_exit_status_and_kills_hung_commands() {
     for bench in Bench::with_and_without_groups() {
         let exec = |script: String| sh(script, false);
         assert!(probe(&bench, exec("true".into())).await.passed);

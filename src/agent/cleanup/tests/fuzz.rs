@@ -39,7 +39,7 @@ mod limits {
 }
 
 /// Opens the top of a tree and some random directories in it, for one opponent.
-fn held(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
+fn open_random_directories(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
     let mut folders = vec![top.to_path_buf()];
     let mut place = 0;
     while place < folders.len() && folders.len() < 200 {
@@ -144,7 +144,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         let done = Arc::new(AtomicBool::new(false));
         let mut against = Vec::new();
         // Open all directories before any thread starts, because they are opened by path.
-        let held: Vec<_> = (0..limits::OPPONENTS).map(|_| held(&tree.top, &mut random)).collect();
+        let held: Vec<_> = (0..limits::OPPONENTS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
         for (opponent, folders) in (0..).zip(held) {
             let guarded = guarded.clone();
             let (done, changes, mut random) =
@@ -210,7 +210,7 @@ fn walks_by_what_they_reach() {
         fs::create_dir(&top).unwrap();
         for order in orders.as_chunks::<4>().0 {
             let mut random = Random(u64::from(u32::from_le_bytes(*order)) << 1 | 1);
-            change(&held(&top, &mut random), &guarded, &mut random);
+            change(&open_random_directories(&top, &mut random), &guarded, &mut random);
         }
         let (left, evidence) = walk_once(&top, orders.len() % 2 == 0);
         assert_eq!(left, 0, "{evidence}");

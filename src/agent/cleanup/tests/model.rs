@@ -180,12 +180,12 @@ fn remove(folder: &Path, mounts: &[PathBuf]) -> u64 {
 }
 
 /// Collects every remaining path, relative to the top of the tree. Does not descend into mount points.
-fn left(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) {
+fn collect_remaining(tree: &Tree, folder: &Path, found: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         found.insert(path.strip_prefix(&tree.top).unwrap().to_path_buf());
         if !tree.mounts.contains(&path) && fs::symlink_metadata(&path).unwrap().is_dir() {
-            left(tree, &path, found);
+            collect_remaining(tree, &path, found);
         }
     }
 }
@@ -218,8 +218,8 @@ fn the_walker_leaves_what_a_reference_leaves() {
             let gone = remove(&theirs.top, &theirs.mounts);
             let [mut found, mut expected] = [BTreeSet::new(), BTreeSet::new()];
             open_up(&ours.top, &ours.mounts);
-            left(&ours, &ours.top, &mut found);
-            left(&theirs, &theirs.top, &mut expected);
+            collect_remaining(&ours, &ours.top, &mut found);
+            collect_remaining(&theirs, &theirs.top, &mut expected);
             assert_eq!(found, expected, "seed {seed}, openat2 {openat2}: {}", walker.evidence.text());
             let counts = (walker.removed, walker.left);
             assert_eq!(counts, (gone, expected.len() as u64), "seed {seed}, openat2 {openat2}: (removed, left)");
